@@ -176,7 +176,7 @@ impl ScopeBranch {
             false => store.branch_scripts(branch.enlistment, &branch.context)?,
         };
         Ok(ScriptSet {
-            receipt: Some(branch.receipt_query(store)),
+            receipt: Some(branch.receipt_terms.query(store)),
             ..database.describe(scripts)
         })
     }

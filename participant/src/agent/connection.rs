@@ -127,11 +127,16 @@ impl Client {
     pub(super) async fn receive_unless_retired(&mut self) -> Result<Request, ConnectionClosed> {
         match self.retire_at {
             None => self.receive().await,
-            Some(at) if at <= Instant::now() => Err(ConnectionClosed),
+            Some(_) if self.is_retired() => Err(ConnectionClosed),
             Some(at) => timeout_at(at, self.receive())
                 .await
                 .map_err(|_| ConnectionClosed)?,
         }
+    }
+
+    /// Returns whether the connection is to be closed as soon as it is outside a scope.
+    pub(super) fn is_retired(&self) -> bool {
+        self.retire_at.is_some_and(|at| at <= Instant::now())
     }
 
     /// Awaits the work of a request, unless the client disconnects or sends another one.

@@ -15,6 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::fingerprint::Fingerprints;
 use super::protocol::AppError;
+use super::receipt::{Receipt, ReceiptTerms};
 use super::reply::{ScriptSet, millis};
 use crate::error::{AttachError, BoxError};
 use crate::inbox::{ExternalHandler, Inbox, InboxError};
@@ -49,21 +50,11 @@ pub(super) struct ExternalBranch {
     pub(super) context: BranchContext,
     pub(super) enlistment: Enlistment,
     pub(super) is_read_only: bool,
-    /// Two random numbers, whose sum the server returns at the end of the `end` script (T24).
-    receipt_terms: [u64; 2],
+    pub(super) receipt_terms: ReceiptTerms,
     /// Set if the SDK has reported a receipt.
     receipt: OnceLock<Receipt>,
     /// Until it is set, only this agent could vote for the branch, and may therefore roll it back (T8).
     has_voted: AtomicBool,
-}
-
-/// What a receipt shows about the `end` script.
-#[derive(Clone, Copy)]
-enum Receipt {
-    Prepared,
-    /// The server has synchronous standbys, which may or may not have the branch (T25).
-    PreparedOnPrimary,
-    Invalid,
 }
 
 impl ExternalBranch {
@@ -76,27 +67,14 @@ impl ExternalBranch {
             context,
             enlistment,
             is_read_only: txn.scope().is_read_only(),
-            // With 15 digits, the sum is exact in any driver's number type.
-            receipt_terms: [random_u64() >> 16, random_u64() >> 16],
+            receipt_terms: ReceiptTerms::draw(),
             receipt: OnceLock::new(),
             has_voted: AtomicBool::new(false),
         })
     }
 
-    pub(super) fn receipt_query(&self, store: &dyn ScriptStore) -> String {
-        let [first, second] = self.receipt_terms;
-        let needs_confirmation = store.needs_confirmation_sql();
-        // Some drivers cache a parser for each column name, and the session may have `sql_select_limit = 0`.
-        format!("SELECT {first} + {second} + {needs_confirmation} AS receipt LIMIT 1")
-    }
-
     pub(super) fn on_receipt(&self, receipt: &str) {
-        let sum: u64 = self.receipt_terms.iter().sum();
-        _ = self.receipt.set(match receipt.parse::<u64>() {
-            Ok(value) if value == sum => Receipt::Prepared,
-            Ok(value) if value == sum + 1 => Receipt::PreparedOnPrimary,
-            _ => Receipt::Invalid,
-        });
+        _ = self.receipt.set(self.receipt_terms.check(receipt));
     }
 }
 
@@ -120,6 +98,9 @@ pub(super) trait Database: Send + Sync {
 
     /// Draws a tag for a transaction on the application's connection.
     async fn enlist(&self, left: Duration) -> Result<Enlistment, ResourceError>;
+
+    /// Like [`enlist`](Self::enlist), but returns `None` instead of waiting for the server.
+    fn try_enlist(&self, left: Duration) -> Option<Enlistment>;
 
     /// Returns whether a `begin` script has found another server than the agent's only because one of them has moved first.
     async fn is_caused_by_switchover(&self, error: &AppError) -> bool;
@@ -169,6 +150,9 @@ pub(super) trait Database: Send + Sync {
     async fn relay(&self, consumers: Vec<Consumer>) -> Result<Running, BoxError>;
 
     async fn inbox(&self, topic: &str, handler: Arc<dyn ExternalHandler>) -> Result<Inbox, InboxError>;
+
+    /// Wakes the relays of a topic.
+    fn on_published(&self, topic: &str);
 
     /// Starts sampling the metrics of its messages.
     fn metrics(&self) -> Box<MessageMetrics>;
@@ -288,8 +272,8 @@ impl<S: Store> UnverifiedBranch<S> {
         let invalid =
             |problem| ResourceError::Invalid(format!("the application reported success, but {problem}"));
         match branch.receipt.get() {
-            Some(Receipt::Prepared) => Ok(()),
-            Some(Receipt::PreparedOnPrimary) => self.database.confirm_prepare(branch.enlistment).await,
+            Some(Receipt::Durable) => Ok(()),
+            Some(Receipt::DurableOnPrimary) => self.database.confirm_prepare(branch.enlistment).await,
             Some(Receipt::Invalid) => Err(invalid(
                 "its receipt is not the result of the `end` script; the driver may be out of sync",
             )),
@@ -347,6 +331,11 @@ impl<S: Store> Database for SqlDatabase<S> {
             fingerprint,
             left.saturating_sub(began_at.elapsed()),
         ))
+    }
+
+    fn try_enlist(&self, left: Duration) -> Option<Enlistment> {
+        self.fingerprints.mark_used();
+        Some(new_enlistment(self.fingerprints.recent()?, left))
     }
 
     async fn is_caused_by_switchover(&self, error: &AppError) -> bool {
@@ -457,6 +446,8 @@ impl<S: Store> Database for SqlDatabase<S> {
             .open()
             .await
     }
+
+    fn on_published(&self, _topic: &str) {}
 
     fn metrics(&self) -> Box<MessageMetrics> {
         MessageMetrics::of(&self.store).barrier(&self.barrier)

@@ -9,11 +9,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::connection::{Client, ConnectionClosed};
 use super::database::{Database, TERMINATION_GRACE};
-use super::protocol::{AppError, BarrierRequest, Failure, Request, Subject, TIMER_SLACK};
-use super::queue::Worker;
-use super::reply::{JobDescription, Reply, millis};
+use super::protocol::{AppError, BarrierRequest, BranchReports, Failure, Request, Subject, TIMER_SLACK};
+use super::queue::{Job, JobResult, Worker};
+use super::receipt::{Receipt, ReceiptTerms};
+use super::reply::{JobDescription, Reply, ScriptSet, millis};
 use super::service::Service;
-use crate::inbox::DEFAULT_HANDLER_TIMEOUT;
+use crate::inbox::{DEFAULT_HANDLER_TIMEOUT, SHARED_TRANSACTION_TIMEOUT};
 use crate::steps::external::BarrierPlan;
 use crate::steps::{BarrierError, Phase};
 use crate::stores::sql::Enlistment;
@@ -31,6 +32,7 @@ pub(super) async fn subscribe(
     database: Option<&str>,
     subject: Subject,
     timeout_ms: Option<u64>,
+    takes_batches: bool,
 ) -> Result<Worker, Failure> {
     let default = match subject {
         Subject::Topic(_) => DEFAULT_HANDLER_TIMEOUT,
@@ -40,40 +42,53 @@ pub(super) async fn subscribe(
     Ok(Worker::new(
         service.database(database)?.subscribe(subject).await?,
         timeout,
+        takes_batches,
     ))
 }
 
-/// Serves `next`.
-pub(super) async fn run_job(
+/// Serves `next`, and continues for as long as each `end` asks for another job.
+pub(super) async fn run_jobs(
     service: &Service,
     client: &mut Client,
     worker: &Worker,
 ) -> Result<(), ConnectionClosed> {
-    let next = async {
-        tokio::select! {
-            job = timeout(POLL_TIMEOUT, worker.next()) => job.ok(),
-            () = worker.queue.closed.cancelled() => None,
-        }
-    };
+    let closed = &worker.queue.closed;
     // The SDK then subscribes again, and learns that the database has been removed or replaced.
-    if worker.queue.closed.is_cancelled() {
+    if closed.is_cancelled() {
         return Err(ConnectionClosed);
     }
-    let Some(job) = client.attend(next).await? else {
-        return client.send(Ok(Reply::Empty {})).await;
-    };
-    let record = job
-        .record
-        .as_ref()
-        .map(|record| Record::Message(&service.name, record));
-    let mut done = Some(job.done);
-    let mut report = |error| drop(done.take().map(|done| done.send(error)));
-    let handler = Handler::new(service, &worker.queue.database, record, worker.handler_timeout);
-    let error = handler
-        .run(client, Some(job.description), |error| report(Some(error)))
-        .await?;
-    report(error);
+    while !closed.is_cancelled() && !client.is_retired() {
+        let next = closed.run_until_cancelled(timeout(POLL_TIMEOUT, worker.next()));
+        let Some(Ok(job)) = client.attend(next).await? else {
+            break;
+        };
+        let asks_for_next = run_job(service, client, worker, job).await?;
+        if !asks_for_next {
+            break;
+        }
+    }
     client.send(Ok(Reply::Empty {})).await
+}
+
+/// Serves a job's scope, except for the reply to `end`. Returns whether that asks for the next job.
+async fn run_job(
+    service: &Service,
+    client: &mut Client,
+    worker: &Worker,
+    job: Job,
+) -> Result<bool, ConnectionClosed> {
+    let record = (!job.records.is_empty()).then_some(Record::Messages(&service.name, &job.records));
+    let timeout = match job.records.len() {
+        0 | 1 => worker.handler_timeout,
+        _ => worker.handler_timeout.min(SHARED_TRANSACTION_TIMEOUT),
+    };
+    let mut done = Some(job.done);
+    let mut report = |result| drop(done.take().map(|done| done.send(result)));
+    let handler = Handler::new(service, &worker.queue.database, record, timeout);
+    let give_up = |error| report(JobResult::Failed(error));
+    let ending = handler.run(client, Some(job.description), give_up).await?;
+    report(ending.result);
+    Ok(ending.asks_for_next)
 }
 
 /// Serves `barrier`.
@@ -119,7 +134,10 @@ pub(super) async fn guard(
         Some(Record::Barrier(&barrier, id, &row)),
         timeout,
     );
-    let error = handler.run(client, None, drop).await?;
+    let error = match handler.run(client, None, drop).await?.result {
+        JobResult::Failed(error) => Some(error),
+        JobResult::Committed | JobResult::Succeeded => None,
+    };
     // The reply follows from the barrier's row, not from the handler's result. If a concurrent duplicate has written the
     // row, this handler has failed, but the request has succeeded.
     let may_have_committed = !error.as_ref().is_some_and(AppError::precedes_work);
@@ -156,6 +174,16 @@ struct Handler<'a> {
     deadline: Instant,
     /// Set while the application's transaction may be open.
     enlistment: Option<Enlistment>,
+    /// Whether the application has sent `branch`. Until then, `enlistment` is only an offer.
+    has_requested_branch: bool,
+    /// Of the latest scripts for messages.
+    receipt_terms: Option<ReceiptTerms>,
+}
+
+/// What an `end` says.
+struct Ending {
+    result: JobResult,
+    asks_for_next: bool,
 }
 
 impl<'a> Handler<'a> {
@@ -172,21 +200,25 @@ impl<'a> Handler<'a> {
             timeout,
             deadline: Instant::now() + timeout,
             enlistment: None,
+            has_requested_branch: false,
+            receipt_terms: None,
         }
     }
 
-    /// Sends the reply that opens the scope, and serves requests until `end`, whose error it returns. Calls `give_up` if the
-    /// job should not wait for that any longer.
+    /// Sends the reply that opens the scope, and serves requests until `end`. Calls `give_up` if the job should not wait for
+    /// that any longer.
     async fn run(
         mut self,
         client: &mut Client,
         job: Option<JobDescription>,
         mut give_up: impl FnMut(AppError),
-    ) -> Result<Option<AppError>, ConnectionClosed> {
+    ) -> Result<Ending, ConnectionClosed> {
         let _open = self.service.open_scope();
         let timeout_ms = millis(self.timeout);
         let lock_timeout_ms = job.is_none().then(|| millis(self.service.lock_timeout));
+        let has_messages = matches!(self.record, Some(Record::Messages(..)));
         let opening = Reply::Handler {
+            branches: has_messages.then(|| [(self.database.name(), self.offer())].into()),
             job,
             timeout_ms,
             lock_timeout_ms,
@@ -211,13 +243,17 @@ impl<'a> Handler<'a> {
                 }
             };
             let reply = match request {
-                Request::End { error: None, .. } => {
-                    self.enlistment = None;
-                    return Ok(None);
-                }
                 Request::End {
-                    error: Some(error), ..
-                } => return Ok(Some(self.explain(error).await)),
+                    error,
+                    branches,
+                    next,
+                    ..
+                } => {
+                    return Ok(Ending {
+                        result: self.end(error, branches.unwrap_or_default()).await,
+                        asks_for_next: next == Some(true),
+                    });
+                }
                 _ if self.has_expired() => Err(Failure::invalid(self.timed_out())),
                 Request::Branch { database } => client.attend(self.begin(database.as_deref())).await?,
                 Request::Output { output } => self.set_output(output),
@@ -229,15 +265,31 @@ impl<'a> Handler<'a> {
         }
     }
 
+    async fn end(&mut self, error: Option<AppError>, branches: BranchReports) -> JobResult {
+        if let Some(error) = error {
+            return JobResult::Failed(self.explain(error).await);
+        }
+        self.enlistment = None;
+        let reported = branches.values().find_map(|branch| branch.receipt.as_deref());
+        match self.receipt_terms.zip(reported) {
+            Some((terms, reported)) if terms.check(reported) == Receipt::Durable => JobResult::Committed,
+            _ => JobResult::Succeeded,
+        }
+    }
+
     fn has_expired(&self) -> bool {
         Instant::now() + TIMER_SLACK >= self.deadline
     }
 
     fn timed_out(&self) -> AppError {
-        AppError::new(format!(
-            "the handler timed out after {:?}; if it needs longer, raise its timeout",
-            self.timeout
-        ))
+        AppError {
+            // A batch is probably waiting for the rows of another one. The scheduler then runs them one at a time.
+            retryable: matches!(self.record, Some(Record::Messages(_, [_, _, ..]))),
+            ..AppError::new(format!(
+                "the handler timed out after {:?}; if it needs longer, raise its timeout",
+                self.timeout
+            ))
+        }
     }
 
     /// Corrects an error whose cause the agent knows better.
@@ -252,6 +304,13 @@ impl<'a> Handler<'a> {
         }
     }
 
+    /// Returns the scripts, unless they would have to wait for the database.
+    fn offer(&mut self) -> Option<ScriptSet> {
+        let enlistment = self.database.try_enlist(self.timeout)?;
+        Some(self.issue_scripts(enlistment, self.record?))
+    }
+
+    /// Serves `branch`, which replaces the offer.
     async fn begin(&mut self, name: Option<&str>) -> Result<Reply, Failure> {
         let record = self
             .record
@@ -260,7 +319,7 @@ impl<'a> Handler<'a> {
         if is_other {
             self.service.database(name)?;
         }
-        if is_other || self.enlistment.is_some() {
+        if is_other || self.has_requested_branch {
             return Err(Failure::invalid(
                 "a handler can enlist only one connection, to the database that records it",
             ));
@@ -269,9 +328,19 @@ impl<'a> Handler<'a> {
             .database
             .enlist(self.deadline.saturating_duration_since(Instant::now()))
             .await?;
+        self.has_requested_branch = true;
+        Ok(Reply::Branch(self.issue_scripts(enlistment, record)))
+    }
+
+    fn issue_scripts(&mut self, enlistment: Enlistment, record: Record<'_>) -> ScriptSet {
+        self.enlistment = Some(enlistment);
+        // The reply to a barrier's request follows from its row.
+        self.receipt_terms = matches!(record, Record::Messages(..)).then(ReceiptTerms::draw);
         let store = self.database.scripts();
-        let scripts = store.handler_scripts(*self.enlistment.insert(enlistment), record);
-        Ok(Reply::Branch(self.database.describe(scripts)))
+        ScriptSet {
+            receipt: self.receipt_terms.map(|terms| terms.query(store)),
+            ..self.database.describe(store.handler_scripts(enlistment, record))
+        }
     }
 
     /// Returns an `end` script that also stores the result of a try.

@@ -28,18 +28,21 @@ mod branch;
 mod connection;
 mod database;
 mod databases;
+mod duplicates;
 mod fingerprint;
 mod handler;
 mod hooks;
 mod metrics;
 mod protocol;
 mod queue;
+mod receipt;
 mod reply;
 mod retry;
 #[cfg(test)]
 mod schema;
 mod served;
 mod service;
+mod topic;
 mod transaction;
 mod workers;
 
@@ -253,7 +256,7 @@ impl Agent {
                 _,
             ) => Box::pin(transaction::join(service, client, &method, headers, &route)).await,
             (Request::Barrier(request), _) => Box::pin(handler::guard(service, client, request)).await,
-            (Request::Next, Some(worker)) => Box::pin(handler::run_job(service, client, worker)).await,
+            (Request::Next, Some(worker)) => Box::pin(handler::run_jobs(service, client, worker)).await,
             (Request::Resolve { gtid }, _) => {
                 let resolved = client.attend(transaction::resolve(service, &gtid)).await?;
                 client.send(resolved).await
@@ -263,16 +266,23 @@ impl Agent {
                 client.send(outcome).await
             }
             (Request::HookFailed { expired }, _) => client.send(hooks::count_failure(service, expired)).await,
+            (Request::Published { database, topics }, _) => {
+                let woken = service.on_published(database.as_deref(), &topics);
+                client.send(woken.map(|()| Reply::Empty {})).await
+            }
             (Request::Retry(request), _) => client.send(Ok(retry::decide(service, &request))).await,
             (
                 Request::Subscribe {
                     database,
                     subject,
                     timeout_ms,
+                    batch,
                 },
                 _,
             ) => {
-                let subscribing = handler::subscribe(service, database.as_deref(), subject, timeout_ms);
+                let takes_batches = batch == Some(true);
+                let subscribing =
+                    handler::subscribe(service, database.as_deref(), subject, timeout_ms, takes_batches);
                 let subscribed = client.attend(subscribing).await?.map(|new| *worker = Some(new));
                 client.send(subscribed.map(|()| Reply::Empty {})).await
             }

@@ -22,7 +22,7 @@ use crate::stores::sql::ReplicationError;
 use crate::transaction::{self, TransactionHandle};
 
 /// The version of the protocol. `participant/sdk/protocol.md` says when it changes.
-pub const VERSION: u32 = 4;
+pub const VERSION: u32 = 5;
 
 /// A database that had less time than this to begin a transaction may only be busy.
 const MIN_ENLIST_TIMEOUT_MS: u64 = 2000;
@@ -80,8 +80,14 @@ pub(super) enum Request {
         #[serde(flatten)]
         subject: Subject,
         timeout_ms: Option<u64>,
+        /// Whether the handler of a topic takes several messages at once.
+        batch: Option<bool>,
     },
     Next,
+    Published {
+        database: Option<String>,
+        topics: Vec<String>,
+    },
     Barrier(BarrierRequest),
 
     // In a scope.
@@ -132,6 +138,8 @@ pub(super) enum Request {
         branches: Option<BranchReports>,
         /// Whether a callee has after-commit hooks.
         hooks: Option<bool>,
+        /// Whether a worker asks for its next job.
+        next: Option<bool>,
     },
 }
 

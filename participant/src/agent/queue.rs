@@ -1,16 +1,12 @@
 //! Hands messages, confirms and cancels to the application's workers, which pull them.
 
-use std::collections::btree_map::{BTreeMap, Entry};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use synod_participant_core::inbox::{DeduplicationRow, HandlerFailure, InboxAction, decide};
-use synod_proto::ids::UnixMillis;
+use synod_participant_core::inbox::MAX_BATCH_LEN;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -20,12 +16,11 @@ use super::protocol::AppError;
 use super::reply::JobDescription;
 use super::workers::{CountGuard, WorkerTracker};
 use crate::error::BoxError;
-use crate::inbox::store::digest;
-use crate::inbox::{Delivery, ExternalHandler, database_unavailable, variant};
+use crate::inbox::Delivery;
 use crate::outbox::{SendError, SendErrorKind, Sink, sink_fn};
 use crate::steps::{Phase, StepId};
 
-/// While a worker runs one job, the next is checked for being a duplicate, or the previous one for having committed.
+/// While a worker runs one job, the next is waiting for it, or the previous one is checked for having committed.
 const JOBS_PER_WORKER: usize = 2;
 
 /// How long a job waits while no worker asks for one, or is within its handler's timeout.
@@ -41,9 +36,18 @@ const NO_WORKER: &str = "no worker is connected to the agent";
 
 pub(super) struct Job {
     pub(super) description: JobDescription,
-    /// For a message, the identity under which it is recorded.
-    pub(super) record: Option<Delivery>,
-    pub(super) done: oneshot::Sender<Option<AppError>>,
+    /// For messages, the identities under which they are recorded. Empty for a confirm or cancel.
+    pub(super) records: Arc<[Delivery]>,
+    pub(super) done: oneshot::Sender<JobResult>,
+}
+
+/// What a worker has reported.
+pub(super) enum JobResult {
+    /// Its receipt proves that the handler's transaction has committed, and will survive a failover (T24).
+    Committed,
+    /// It reports success without such a proof.
+    Succeeded,
+    Failed(AppError),
 }
 
 /// A job belongs to the worker that succeeds in sending on this channel. Closing it withdraws the job.
@@ -64,11 +68,15 @@ pub(super) struct Worker {
     pub(super) queue: Arc<JobQueue>,
     pub(super) handler_timeout: Duration,
     _connected: CountGuard,
+    /// Set if its handler takes only one message.
+    without_batches: Option<CountGuard>,
 }
 
 impl Worker {
-    pub(super) fn new(queue: Arc<JobQueue>, handler_timeout: Duration) -> Self {
+    pub(super) fn new(queue: Arc<JobQueue>, handler_timeout: Duration, takes_batches: bool) -> Self {
         Self {
+            without_batches: (!takes_batches)
+                .then(|| queue.workers.add(|counts| &mut counts.without_batches)),
             _connected: queue.workers.add(|counts| &mut counts.connected),
             queue,
             handler_timeout,
@@ -81,9 +89,15 @@ impl Worker {
         let mut jobs = self.queue.receiver.lock().await;
         loop {
             let (job, pickup) = jobs.recv().await.expect("the queue has a sender");
-            if pickup.send(()).is_ok() {
+            if pickup.send(()).is_err() {
+                continue;
+            }
+            if job.records.len() <= 1 || self.without_batches.is_none() {
                 return job;
             }
+            // The batch was formed before this worker connected. Its messages are now handed out one by one.
+            let refusal = AppError::new("the worker takes no batches");
+            _ = job.done.send(JobResult::Failed(refusal));
         }
     }
 }
@@ -128,27 +142,42 @@ impl JobQueue {
 
     /// Stops the relay while the application is down. It would otherwise use up its probe, which is the only attempt that
     /// counts against a message that crashes the application.
-    fn check_connected(&self) -> Result<(), BoxError> {
+    pub(super) fn check_connected(&self) -> Result<(), BoxError> {
         match self.workers.counts().connected {
             0 => Err(NO_WORKER.into()),
             _ => Ok(()),
         }
     }
 
-    fn capacity(&self) -> usize {
+    pub(super) fn capacity(&self) -> usize {
         JOBS_PER_WORKER * self.workers.counts().connected.max(1)
     }
 
-    /// Returns the error that the worker reported, if any. Once a worker has the job, only its handler's timeout applies.
-    async fn run(
+    /// Returns the number of messages that every worker accepts in one job.
+    pub(super) fn batch_len_limit(&self) -> usize {
+        match self.workers.counts().without_batches {
+            0 => MAX_BATCH_LEN,
+            _ => 1,
+        }
+    }
+
+    /// Returns once, for a whole `period`, a worker has been waiting for a job or none has been working.
+    pub(super) async fn underused_for(&self, period: Duration) {
+        self.workers
+            .until_lasting(period, |counts| counts.idle > 0 || counts.busy == 0)
+            .await;
+    }
+
+    /// Once a worker has the job, only its handler's timeout applies.
+    pub(super) async fn run(
         &self,
         description: JobDescription,
-        record: Option<Delivery>,
-    ) -> Result<Option<AppError>, SendError> {
+        records: Arc<[Delivery]>,
+    ) -> Result<JobResult, SendError> {
         let (done, result) = oneshot::channel();
         self.hand_over(Job {
             description,
-            record,
+            records,
             done,
         })
         .await?;
@@ -181,144 +210,6 @@ impl JobQueue {
         picked_up.close();
         picked_up.try_recv().map_err(|_| SendError::unavailable(reason))
     }
-}
-
-/// The source and the id of a message.
-type MessageIdentity = (String, String);
-
-/// Has workers apply the messages of a topic.
-pub(super) struct TopicHandler {
-    queue: Arc<JobQueue>,
-    inbox: String,
-    /// See [`ExternalHandler::completion`].
-    running: std::sync::Mutex<BTreeMap<MessageIdentity, CancellationToken>>,
-}
-
-/// Lists a message as running until it is dropped.
-struct RunningMessage<'a>(&'a TopicHandler, MessageIdentity);
-
-impl Drop for RunningMessage<'_> {
-    fn drop(&mut self) {
-        if let Some(completion) = self.0.running().remove(&self.1) {
-            completion.cancel();
-        }
-    }
-}
-
-#[tonic::async_trait]
-impl ExternalHandler for TopicHandler {
-    async fn apply(&self, delivery: Delivery) -> Result<bool, SendError> {
-        let _running = self.wait_for_turn(identity(&delivery)).await;
-        self.apply_unless_duplicate(delivery).await
-    }
-
-    fn check_connected(&self) -> Result<(), BoxError> {
-        self.queue.check_connected()
-    }
-
-    fn capacity(&self) -> usize {
-        self.queue.capacity()
-    }
-
-    async fn underused_for(&self, period: Duration) {
-        let workers = &self.queue.workers;
-        workers
-            .until_lasting(period, |counts| counts.idle > 0 || counts.busy == 0)
-            .await;
-    }
-
-    fn completion(&self, delivery: &Delivery) -> Option<CancellationToken> {
-        self.running().get(&identity(delivery)).cloned()
-    }
-}
-
-impl TopicHandler {
-    pub(super) fn new(queue: Arc<JobQueue>, inbox: &str) -> Self {
-        Self {
-            queue,
-            inbox: inbox.to_owned(),
-            running: std::sync::Mutex::default(),
-        }
-    }
-
-    /// Waits for earlier deliveries of the same message, which a sender repeats when its own timeout expires.
-    async fn wait_for_turn(&self, message: MessageIdentity) -> RunningMessage<'_> {
-        loop {
-            let earlier = match self.running().entry(message.clone()) {
-                Entry::Occupied(earlier) => earlier.get().clone(),
-                Entry::Vacant(entry) => {
-                    entry.insert(CancellationToken::new());
-                    return RunningMessage(self, message);
-                }
-            };
-            earlier.cancelled().await;
-        }
-    }
-
-    /// Only the deduplication row proves that a worker has applied the message (T24).
-    async fn apply_unless_duplicate(&self, delivery: Delivery) -> Result<bool, SendError> {
-        let (mut record, mut is_variant) = (delivery.clone(), false);
-        loop {
-            let (row, horizon) = self.look_up(&record).await?;
-            match decide(&delivery, row, horizon, is_variant)? {
-                InboxAction::Apply => break,
-                InboxAction::Skip => return Ok(true),
-                InboxAction::LookUpVariant => (record, is_variant) = (variant(&delivery), true),
-            }
-        }
-        let message = JobDescription::Message {
-            source: delivery.source,
-            id: delivery.id,
-            topic: delivery.topic,
-            key: BASE64.encode(&delivery.key),
-            body: BASE64.encode(&delivery.body),
-            headers: delivery.headers,
-            time_ms: delivery.time.map(|time| time.0),
-            attempt: delivery.attempt,
-        };
-        let result = self.queue.run(message, Some(record.clone())).await;
-        let (row, _) = self.look_up(&record).await?;
-        if row.proves_applied(&record) {
-            return Ok(false);
-        }
-        let Some(error) = result? else {
-            return Err(SendError::rejected(
-                "the handler reported success, but committed nothing; it must enlist its database",
-            ));
-        };
-        let failure = match &error {
-            error if error.is_outage() => HandlerFailure::Outage,
-            error if error.permanent => HandlerFailure::Permanent,
-            error if error.is_transient() => HandlerFailure::Transient,
-            _ => HandlerFailure::Other,
-        };
-        Err(SendError::new(failure.error_kind(delivery.attempt), error))
-    }
-
-    /// Returns the row under a delivery's identity, and the inbox's horizon.
-    async fn look_up(&self, record: &Delivery) -> Result<(DeduplicationRow, UnixMillis), SendError> {
-        let found = self
-            .queue
-            .database
-            .scripts()
-            .find_applied(&self.inbox, record)
-            .await;
-        let (stored, horizon) = found.map_err(|error| database_unavailable(&error))?;
-        let row = match stored {
-            None => DeduplicationRow::Missing,
-            Some(stored) if stored == digest(record) => DeduplicationRow::SameContent,
-            Some(_) => DeduplicationRow::OtherContent,
-        };
-        Ok((row, horizon))
-    }
-
-    fn running(&self) -> MutexGuard<'_, BTreeMap<MessageIdentity, CancellationToken>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-fn identity(delivery: &Delivery) -> MessageIdentity {
-    (delivery.source.clone(), delivery.id.clone())
 }
 
 /// Has workers confirm or cancel a step.
@@ -375,10 +266,10 @@ impl StepSink {
             output: output.map_or("null", RawValue::get).to_owned(),
             headers: delivery.headers,
         };
-        match self.0.run(step, None).await? {
-            None => Ok(()),
-            Some(error) if error.permanent => Err(SendError::permanent(error)),
-            Some(error) => Err(SendError::unavailable(error)),
+        match self.0.run(step, Arc::default()).await? {
+            JobResult::Committed | JobResult::Succeeded => Ok(()),
+            JobResult::Failed(error) if error.permanent => Err(SendError::permanent(error)),
+            JobResult::Failed(error) => Err(SendError::unavailable(error)),
         }
     }
 }

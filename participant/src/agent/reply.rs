@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
 use serde::Serialize;
 use synod_proto::ids::Gtid;
 
 use super::protocol::{Failure, Headers};
+use crate::inbox::Delivery;
 use crate::steps::{Phase, StepId};
 use crate::stores::sql::scripts::Scripts;
 
@@ -56,6 +60,9 @@ pub(super) enum Reply {
         /// Limits a barrier's wait for a connection. Its caller may hold locks, whereas nothing waits for a job.
         #[serde(skip_serializing_if = "Option::is_none")]
         lock_timeout_ms: Option<u64>,
+        /// For messages: the scripts for their database.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        branches: Option<BTreeMap<String, Option<ScriptSet>>>,
     },
     Branch(ScriptSet),
     /// Replaces the `end` script of a barrier's handler.
@@ -100,7 +107,7 @@ pub(super) struct ScriptSet {
     pub(super) compound: bool,
     #[serde(flatten)]
     pub(super) scripts: Scripts,
-    /// The query for a branch's receipt.
+    /// The query for the receipt of a branch, or of a handler of messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) receipt: Option<String>,
 }
@@ -113,23 +120,12 @@ pub(super) enum ResolvedOutcome {
     Aborted,
 }
 
-/// The message, confirm or cancel that a worker is to handle.
+/// The messages, confirm or cancel that a worker is to handle.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub(super) enum JobDescription {
-    Message {
-        source: String,
-        id: String,
-        topic: String,
-        /// In base64.
-        key: String,
-        /// In base64.
-        body: String,
-        headers: Headers,
-        time_ms: Option<u64>,
-        attempt: u32,
-    },
+    Messages(Vec<MessageDescription>),
     Step {
         #[cfg_attr(test, schemars(with = "String"))]
         id: StepId,
@@ -143,6 +139,39 @@ pub(super) enum JobDescription {
     },
 }
 
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(super) struct MessageDescription {
+    source: String,
+    id: String,
+    topic: String,
+    /// In base64.
+    key: String,
+    /// The size of the body, which follows the reply's line.
+    body_bytes: usize,
+    #[serde(skip)]
+    body: Bytes,
+    headers: Headers,
+    time_ms: Option<u64>,
+    attempt: u32,
+}
+
+impl From<&Delivery> for MessageDescription {
+    fn from(delivery: &Delivery) -> Self {
+        Self {
+            source: delivery.source.clone(),
+            id: delivery.id.clone(),
+            topic: delivery.topic.clone(),
+            key: BASE64.encode(&delivery.key),
+            body_bytes: delivery.body.len(),
+            body: delivery.body.clone(),
+            headers: delivery.headers.clone(),
+            time_ms: delivery.time.map(|time| time.0),
+            attempt: delivery.attempt,
+        }
+    }
+}
+
 /// The fields that the reply to a transaction's `end` has, whether it reports a success or an error.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -154,7 +183,7 @@ pub(super) struct ScopeReport {
     pub(super) headers: Option<Headers>,
 }
 
-/// Returns the reply to the request with this number as one line of JSON.
+/// Returns the reply to the request with this number as one line of JSON, followed by the bodies of its messages.
 pub(super) fn encode(seq: u64, result: &Result<Reply, Failure>, report: Option<&ScopeReport>) -> Vec<u8> {
     #[derive(Serialize)]
     struct Line<'a> {
@@ -175,6 +204,15 @@ pub(super) fn encode(seq: u64, result: &Result<Reply, Failure>, report: Option<&
     };
     let mut encoded = serde_json::to_vec(&line).expect("every reply is an object with strings as keys");
     encoded.push(b'\n');
+    if let Ok(Reply::Handler {
+        job: Some(JobDescription::Messages(messages)),
+        ..
+    }) = result
+    {
+        for message in messages {
+            encoded.extend_from_slice(&message.body);
+        }
+    }
     encoded
 }
 

@@ -10,7 +10,7 @@ use super::reply::{Reply, ScopeReport};
 use crate::steps::Phase;
 
 /// The variants of [`Reply`] with which each request can succeed.
-const REPLIES: [(&str, &[&str]); 22] = [
+const REPLIES: [(&str, &[&str]); 23] = [
     ("hello", &["Hello"]),
     ("authenticate", &["Authenticated"]),
     ("begin", &["Transaction"]),
@@ -21,6 +21,7 @@ const REPLIES: [(&str, &[&str]); 22] = [
     ("hook_failed", &["Empty"]),
     ("subscribe", &["Empty"]),
     ("next", &["Handler", "Empty"]),
+    ("published", &["Empty"]),
     ("barrier", &["Handler", "BarrierDone"]),
     ("independent", &["Independent"]),
     ("branch", &["Branch"]),
@@ -32,7 +33,7 @@ const REPLIES: [(&str, &[&str]); 22] = [
     ("tried", &["Empty"]),
     ("lock", &["Lock"]),
     ("output", &["EndScript"]),
-    ("end", &["Committed", "Ticket", "BarrierDone", "Empty"]),
+    ("end", &["Committed", "Ticket", "BarrierDone", "Handler", "Empty"]),
 ];
 
 /// The schema of [`Phase`], whose crate does not depend on `schemars`.

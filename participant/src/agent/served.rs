@@ -13,10 +13,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::database::{Database, Running};
 use super::protocol::{Failure, Subject};
-use super::queue::{JobQueue, LINGER, StepSink, TopicHandler};
+use super::queue::{JobQueue, LINGER, StepSink};
 use super::service::Service;
+use super::topic::TopicHandler;
 use crate::error::BoxError;
-use crate::inbox::Inbox;
+use crate::inbox::{ExternalHandler as _, Inbox};
 use crate::metrics::MessageMetrics;
 use crate::outbox::store::Queue;
 use crate::outbox::{Consumer, check_name};
@@ -110,13 +111,16 @@ impl ServedDatabase {
         let queue = JobQueue::new(self.database.clone(), self.closed.clone());
         let consumer = match &subject {
             Subject::Topic(topic) => {
-                let inbox = self.inbox(&queue, topic).await?;
+                let handler = TopicHandler::new(queue.clone(), &self.service, topic);
+                let inbox = self.database.inbox(topic, handler.clone()).await?;
                 let subscription = Queue {
                     consumer: self.service.clone(),
                     topic: topic.clone(),
                 };
                 self.database.subscribe(subscription).await?;
-                Consumer::new(&self.service, inbox).topic(topic)
+                Consumer::new(&self.service, inbox)
+                    .topic(topic)
+                    .observe_reads(move |delivery| handler.expect(delivery))
             }
             Subject::Step(step) => {
                 self.subscribe_step(step).await?;
@@ -141,7 +145,8 @@ impl ServedDatabase {
     pub(super) async fn add_source(&self, topic: &str, open: OpenSource) -> Result<Inbox, Failure> {
         self.has_source.store(true, Ordering::Relaxed);
         let queue = JobQueue::new(self.database.clone(), self.closed.clone());
-        let inbox = self.inbox(&queue, topic).await?;
+        let handler = TopicHandler::new(queue.clone(), &self.service, topic);
+        let inbox = self.database.inbox(topic, handler).await?;
         let fed = inbox.clone();
         let feeding = AbortOnDropHandle::new(tokio::spawn(queue.clone().feed(move || open(fed.clone()))));
         let subject = Subject::Topic(topic.to_owned());
@@ -156,10 +161,5 @@ impl ServedDatabase {
         }
         self.metrics().add_inbox(&inbox);
         Ok(inbox)
-    }
-
-    async fn inbox(&self, queue: &Arc<JobQueue>, topic: &str) -> Result<Inbox, Failure> {
-        let handler = TopicHandler::new(queue.clone(), &self.service);
-        Ok(self.database.inbox(topic, Arc::new(handler)).await?)
     }
 }

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::database::TERMINATION_GRACE;
+use super::database::{Database, TERMINATION_GRACE};
 use super::databases::{DatabaseList, Databases};
 use super::protocol::Failure;
 use super::served::ServedDatabase;
@@ -21,6 +21,9 @@ use crate::transaction::TransactionOptions;
 
 /// The time for which the locks of a killed agent remain held.
 const LEASE_TTL: Duration = Duration::from_secs(5);
+
+/// A hint that names no database is ignored by an agent with more, because it would make each of them poll.
+const MAX_HINTED_DATABASES: usize = 8;
 
 pub(super) struct Service {
     /// Names the inbox, the steps and the barrier.
@@ -120,6 +123,21 @@ impl Service {
     /// Without a name, returns the only database.
     pub(super) fn database(&self, name: Option<&str>) -> Result<Arc<ServedDatabase>, Failure> {
         self.databases().find(name)
+    }
+
+    /// Serves `published`.
+    pub(super) fn on_published(&self, database: Option<&str>, topics: &[String]) -> Result<(), Failure> {
+        let wake = |database: &dyn Database| topics.iter().for_each(|topic| database.on_published(topic));
+        let databases = self.databases();
+        if database.is_some() {
+            wake(&*databases.find(database)?.database);
+        } else if databases.entries().count() <= MAX_HINTED_DATABASES {
+            databases
+                .open()
+                .into_iter()
+                .for_each(|database| wake(&**database));
+        }
+        Ok(())
     }
 
     pub(super) async fn lease(&self, participant: &Participant) -> Result<Lease, LockError> {

@@ -344,6 +344,7 @@ impl<'a> Work<'a> {
                 error,
                 branches,
                 hooks,
+                next: _,
             } = request
             {
                 self.needs_ticket =

@@ -9,6 +9,8 @@ use tokio::time::timeout;
 #[derive(Clone, Copy, Default)]
 pub(super) struct WorkerCounts {
     pub(super) connected: usize,
+    /// Those of the connected ones whose handler takes only one message.
+    pub(super) without_batches: usize,
     /// Waiting for a job.
     pub(super) idle: usize,
     /// Running a handler, within its timeout.

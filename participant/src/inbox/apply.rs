@@ -21,7 +21,7 @@ use crate::trace::{PendingSpan, spans};
 
 /// Time limit for all handlers of a shared transaction. The one that exceeds it is cancelled and runs again alone, so
 /// that it does not hold up the other keys.
-const SHARED_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const SHARED_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The status of a message's span if its handler did not fail, but its effect was rolled back.
 const NOT_COMMITTED: &str = "the inbox's transaction was rolled back";
@@ -44,7 +44,7 @@ impl<S: InboxStore> Applier<S> {
     pub(super) fn input(&self) -> HandlerInput {
         match self {
             Self::Handler(input, _) => *input,
-            Self::External(_) => HandlerInput::Message,
+            Self::External(_) => HandlerInput::Batch,
         }
     }
 
@@ -66,13 +66,7 @@ pub(super) async fn apply_with_handler<S: InboxStore>(
 ) -> Result<usize, BatchError> {
     let (input, handler) = match applier {
         Applier::Handler(input, handler) => (*input, handler),
-        Applier::External(external) => {
-            let applied = external.apply(deliveries[0].clone()).await.map(usize::from);
-            return applied.map_err(|error| BatchError {
-                index: Some(0),
-                error,
-            });
-        }
+        Applier::External(external) => return external.apply(deliveries).await,
     };
     let run = |messages: Vec<Delivery>, tx| {
         let (handler, attempt) = (handler.clone(), messages[0].attempt);

@@ -2,17 +2,24 @@
 
 use std::time::Duration;
 
+use synod_participant_core::inbox::BatchError;
 use tokio_util::sync::CancellationToken;
 
 use super::Delivery;
 use crate::error::BoxError;
-use crate::outbox::SendError;
 
 /// The workers of one topic. The agent implements this.
 #[tonic::async_trait]
 pub(crate) trait ExternalHandler: Send + Sync {
-    /// Deduplicates and applies a delivery, within the handler's own timeout. Returns whether it was a duplicate.
-    async fn apply(&self, delivery: Delivery) -> Result<bool, SendError>;
+    /// Deduplicates and applies deliveries in one transaction, within the handler's own timeout. Returns the number of
+    /// duplicates.
+    async fn apply(&self, deliveries: &[&Delivery]) -> Result<usize, BatchError>;
+
+    /// Announces a delivery that will probably be applied soon, so that one query can look for the duplicates of many.
+    fn expect(&self, delivery: &Delivery);
+
+    /// Returns how many deliveries the workers accept in one call of [`apply`](Self::apply).
+    fn batch_len_limit(&self) -> usize;
 
     /// Fails while no worker is connected.
     fn check_connected(&self) -> Result<(), BoxError>;

@@ -111,7 +111,7 @@ pub use synod_proto::message::Delivery;
 pub use transaction::HandlerTransaction;
 
 #[cfg(feature = "agent")]
-pub(crate) use apply::{database_unavailable, variant};
+pub(crate) use apply::{SHARED_TRANSACTION_TIMEOUT, database_unavailable, variant};
 pub(crate) use external::ExternalHandler;
 pub(crate) use transaction::KEPT_TRANSACTION;
 
@@ -241,7 +241,9 @@ impl Sink for Inbox {
     }
 
     fn max_concurrent_runs(&self) -> usize {
-        self.external().map_or(MAX_READ_COUNT, ExternalHandler::capacity)
+        let topic = self.inner.topics.values().next();
+        let capacity = topic.and_then(TopicHandle::external_capacity);
+        capacity.map_or(MAX_READ_COUNT, |capacity| capacity.min(MAX_READ_COUNT))
     }
 
     fn is_local(&self) -> bool {
@@ -318,7 +320,7 @@ impl<S: InboxStore> InboxBuilder<S> {
     #[cfg(feature = "agent")]
     pub(crate) fn handle_externally(mut self, topic: &str, handler: Arc<dyn ExternalHandler>) -> Self {
         self.handlers = [(topic.to_owned(), Applier::External(handler))].into();
-        self.transaction_per_message()
+        self
     }
 
     /// Sets how long a handler may run before it is cancelled and counts as failed. Defaults to 20 s. In PostgreSQL,

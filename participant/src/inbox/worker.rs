@@ -1,7 +1,7 @@
 //! The task that drives the scheduler of one of an inbox's topics.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -32,10 +32,17 @@ pub(super) struct TopicHandle {
     pub(super) runs: mpsc::UnboundedSender<(Reply, Vec<Delivery>)>,
     /// The time of the last commit or, if later, the end of the last idle period. `None` while idle.
     progress: watch::Receiver<Option<Instant>>,
+    /// The scheduler's [current value](Scheduler::max_batch_len).
+    max_batch_len: Arc<AtomicUsize>,
     pub(super) external: Option<Arc<dyn ExternalHandler>>,
 }
 
 impl TopicHandle {
+    /// If another process has the handlers, returns how many concurrent runs keep all of them busy.
+    pub(super) fn external_capacity(&self) -> Option<usize> {
+        Some(self.external.as_ref()?.capacity() * self.max_batch_len.load(Ordering::Relaxed))
+    }
+
     /// Returns when the topic is [stalled](STALL_TIMEOUT).
     pub(super) async fn stalled(&self) {
         // Slow workers hold up nothing else while they are all busy, and parking would move their messages to one process.
@@ -68,10 +75,12 @@ impl<S: InboxStore> TopicWorker<S> {
     pub(super) fn spawn(self) -> TopicHandle {
         let ((runs, receiver), (sender, progress)) = (mpsc::unbounded_channel(), watch::channel(None));
         let external = self.handler.external().cloned();
-        tokio::spawn(Arc::new(self).run(receiver, sender));
+        let max_batch_len = Arc::new(AtomicUsize::new(1));
+        tokio::spawn(Arc::new(self).run(receiver, sender, max_batch_len.clone()));
         TopicHandle {
             runs,
             progress,
+            max_batch_len,
             external,
         }
     }
@@ -80,6 +89,7 @@ impl<S: InboxStore> TopicWorker<S> {
         self: Arc<Self>,
         mut runs: mpsc::UnboundedReceiver<(Reply, Vec<Delivery>)>,
         progress: watch::Sender<Option<Instant>>,
+        max_batch_len: Arc<AtomicUsize>,
     ) {
         let clock = Clock::start();
         let mut scheduler = Scheduler::<Reply>::new(self.max_batch_len).with_input(self.handler.input());
@@ -87,8 +97,9 @@ impl<S: InboxStore> TopicWorker<S> {
         let mut batches = FuturesUnordered::new();
         loop {
             while let Ok((reply, run)) = runs.try_recv() {
-                scheduler.submit(reply, run);
+                self.submit(&mut scheduler, reply, run);
             }
+            max_batch_len.store(scheduler.max_batch_len(), Ordering::Relaxed);
             while let Some((reply, result)) = scheduler.poll_result() {
                 // The sender may have timed out. It then sends the run again.
                 let _ = reply.send(result);
@@ -96,6 +107,7 @@ impl<S: InboxStore> TopicWorker<S> {
             scheduler.drop_abandoned(Reply::is_closed);
             if let Some(external) = self.handler.external() {
                 scheduler.set_max_concurrent_batches(external.capacity());
+                scheduler.set_batch_len_limit(external.batch_len_limit());
             }
             while let Some(batch) = scheduler.poll_batch(clock.now()) {
                 let applying = self.clone().apply(batch, reserved.clone());
@@ -104,7 +116,7 @@ impl<S: InboxStore> TopicWorker<S> {
             progress.send_modify(|at| *at = (!scheduler.is_idle()).then(|| at.unwrap_or_else(Instant::now)));
             tokio::select! {
                 received = runs.recv() => match received {
-                    Some((reply, run)) => scheduler.submit(reply, run),
+                    Some((reply, run)) => self.submit(&mut scheduler, reply, run),
                     None => return,
                 },
                 Some(joined) = batches.next() => {
@@ -118,6 +130,13 @@ impl<S: InboxStore> TopicWorker<S> {
                 () = clock.sleep_until(scheduler.next_timeout()) => {}
             }
         }
+    }
+
+    fn submit(&self, scheduler: &mut Scheduler<Reply>, reply: Reply, run: Vec<Delivery>) {
+        if let Some(external) = self.handler.external() {
+            run.iter().for_each(|delivery| external.expect(delivery));
+        }
+        scheduler.submit(reply, run);
     }
 
     async fn apply(

@@ -6,16 +6,19 @@ use std::time::Duration;
 
 use synod_participant_core::relay::{DeadLetterPolicy, RelayOptions};
 
-use super::Sink;
 use super::message::check_name;
 use super::sink::DynSink;
 use super::store::{INBOX_PREFIX, Queue};
+use super::{Delivery, Sink};
 
 /// Longer than an inbox's default handler timeout, so that a hung handler is reported as such.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Keeps the time of a retry within the range of SQL timestamps.
 const MAX_BACKOFF: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
+/// Sees each message that the relay has read, before the sink gets it.
+pub(super) type ReadObserver = Arc<dyn Fn(&Delivery) + Send + Sync>;
 
 /// A named recipient of messages: a [`Sink`], and the topics that it subscribes to.
 #[derive(Clone)]
@@ -25,6 +28,7 @@ pub struct Consumer {
     pub(super) topics: BTreeSet<String>,
     pub(crate) options: RelayOptions,
     pub(super) timeout: Duration,
+    pub(super) read_observer: Option<ReadObserver>,
 }
 
 impl std::fmt::Debug for Consumer {
@@ -50,6 +54,7 @@ impl Consumer {
             sink: Arc::new(sink),
             topics: BTreeSet::new(),
             timeout: DEFAULT_TIMEOUT,
+            read_observer: None,
         }
     }
 
@@ -96,6 +101,13 @@ impl Consumer {
     /// See [`RelayOptions::reserves_runs`].
     pub(crate) fn reserve_runs(mut self) -> Self {
         self.options.reserves_runs = true;
+        self
+    }
+
+    /// Lets a sink that takes few runs at a time prepare for all messages of a read.
+    #[cfg(feature = "agent")]
+    pub(crate) fn observe_reads(mut self, observer: impl Fn(&Delivery) + Send + Sync + 'static) -> Self {
+        self.read_observer = Some(Arc::new(observer));
         self
     }
 

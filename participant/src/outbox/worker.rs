@@ -12,6 +12,7 @@ use synod_proto::text::{redact_urls, truncate_text};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use super::consumer::ReadObserver;
 use super::poller::{Poller, QueueLease};
 use super::send_spans::SendSpans;
 use super::sink::{DynSink, catch_panic};
@@ -31,6 +32,7 @@ pub(super) struct QueueWorker {
     sink: Arc<dyn DynSink>,
     options: RelayOptions,
     timeout: Duration,
+    read_observer: Option<ReadObserver>,
     recorder: Arc<DeliveryRecorder>,
     /// A transaction of this process has published to the queue.
     pub(super) published: Notify,
@@ -67,6 +69,7 @@ impl QueueWorker {
             sink: consumer.sink.clone(),
             options: consumer.options.clone(),
             timeout: consumer.timeout,
+            read_observer: consumer.read_observer.clone(),
             published: Notify::new(),
         }
     }
@@ -218,9 +221,11 @@ impl QueueWorker {
             }
             Operation::Read(request) => {
                 let read = poller.tables.read(&self.queue, &request).await;
-                Ok(Completion::Read(
-                    read.map_err(|error| format!("cannot read the outbox: {error}"))?,
-                ))
+                let messages = read.map_err(|error| format!("cannot read the outbox: {error}"))?;
+                if let Some(observe) = &self.read_observer {
+                    messages.iter().for_each(|message| observe(&message.delivery));
+                }
+                Ok(Completion::Read(messages))
             }
             Operation::Write(results) => {
                 let written = poller.tables.write_results(&self.queue, &results).await;

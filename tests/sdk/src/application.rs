@@ -145,7 +145,9 @@ impl Application {
         let mut connection = None;
         loop {
             let job = request(&mut wire, json!({ "op": "next" })).await?;
-            let content = match (job["message"]["body"].as_str(), job["step"]["input"].as_str()) {
+            // Before version 5 of the protocol, a job has only one.
+            let message = job.get("message").unwrap_or(&job["messages"][0]);
+            let content = match (message["body"].as_str(), job["step"]["input"].as_str()) {
                 (Some(body), _) => {
                     String::from_utf8(base64::engine::general_purpose::STANDARD.decode(body)?)?
                 }
@@ -159,7 +161,7 @@ impl Application {
             });
             tokio::time::sleep(duration).await;
             let mut end = json!({ "op": "end" });
-            if job["message"].is_object()
+            if message.is_object()
                 && let Err(error) = self.apply(&mut wire, &mut connection, &content).await
             {
                 end["error"] = json!({ "message": error.to_string(), "retryable": true });

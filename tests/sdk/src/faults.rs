@@ -62,7 +62,13 @@ fn local_transfer(id: &str) -> Value {
 
 impl World {
     /// Kills or pauses a party, calls `meanwhile`, and brings it back.
-    async fn disrupt(&mut self, party: Party, index: usize, is_kill: bool, meanwhile: impl FnOnce()) {
+    pub(crate) async fn disrupt(
+        &mut self,
+        party: Party,
+        index: usize,
+        is_kill: bool,
+        meanwhile: impl FnOnce(),
+    ) {
         let leader = self.cluster.leader().await;
         let process = match party {
             Party::Application => self.apps[index].as_ref().unwrap().id(),
@@ -110,7 +116,7 @@ impl World {
     }
 
     /// Waits until a transaction passes through both taps again.
-    async fn recover(&self) {
+    pub(crate) async fn recover(&self) {
         return_to_first_agent(self).await;
         self.post(1, "reset", &json!({})).await;
         let ops = json!({ "ops": [count(0), self.call([json!({ "sql": "SELECT 1", "database": "b" })])] });
@@ -149,13 +155,10 @@ impl World {
     async fn verify(&self, outcomes: &Outcomes) {
         self.verify_outcomes(outcomes).await;
         let [a, _] = self.ledgers("t").await;
-        let schema = if self.adapter.engine == Engine::Postgres {
-            "synod."
-        } else {
-            ""
-        };
-        let pending =
-            format!("SELECT id FROM {schema}synod_outbox UNION ALL SELECT id FROM {schema}synod_step_intent");
+        let tables = ["synod_outbox", "synod_step_intent"].map(|table| self.system_table(table));
+        let pending = tables
+            .map(|table| format!("SELECT id FROM {table}"))
+            .join(" UNION ALL ");
         eventually("every message and step has ended", async || {
             self.query("a", &pending).await.is_empty().then_some(())
         })

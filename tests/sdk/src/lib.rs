@@ -8,6 +8,7 @@ pub mod dev;
 pub mod faults;
 pub mod grpc;
 pub mod logins;
+pub mod messages;
 pub mod outages;
 mod peer;
 pub mod relay;
@@ -63,6 +64,7 @@ macro_rules! sdk_tests {
                 let mut world = $crate::World::start(ADAPTER).await;
                 $($crate::faults::check_each_point(&mut world, $crate::faults::Party::$party).await;)*
                 $crate::faults::check_at_random(&mut world, 5).await;
+                $crate::messages::check_under_kills(&mut world).await;
                 $crate::faults::check_rows_are_freed(&mut world).await;
                 $crate::faults::check_rollout(&mut world).await;
                 $crate::outages::check_end_of_drain(&mut world).await;

@@ -40,8 +40,11 @@ pub fn cases(world: &World) -> Vec<(String, LocalBoxFuture<'_, ()>)> {
         (name.to_owned(), Box::pin(check))
     }
 
-    // This comes first, because later cases make the adapter leave its tap.
-    let mut cases = vec![case("timeouts", handlers_have_their_own_timeouts(world))];
+    // These come first, because later cases make the adapter leave its tap.
+    let mut cases = vec![
+        case("timeouts", handlers_have_their_own_timeouts(world)),
+        case("batches", crate::messages::check_batches(world)),
+    ];
     cases.extend((1..=RULE_COUNT).map(|rule| case(&rule.to_string(), check_rule(world, rule))));
     cases.extend([
         case("rust", rust_services_join_and_initiate(world)),

@@ -35,6 +35,8 @@ pub(crate) struct Tap {
     latest_scope: Arc<Mutex<Vec<Value>>>,
     /// The values of `timeout_ms` in the requests `subscribe` and `barrier`.
     handler_timeouts: Arc<Mutex<BTreeSet<u64>>>,
+    /// The messages of each job.
+    batches: Arc<Mutex<Vec<Vec<Value>>>>,
     /// The first violation of the schema.
     violation: Arc<OnceLock<String>>,
 }
@@ -93,6 +95,11 @@ impl Tap {
         self.handler_timeouts.lock().unwrap().clone()
     }
 
+    /// Returns the messages of each job since the previous call.
+    pub(crate) fn take_batches(&self) -> Vec<Vec<Value>> {
+        std::mem::take(&mut self.batches.lock().unwrap())
+    }
+
     pub(crate) fn violation(&self) -> Option<&String> {
         self.violation.get()
     }
@@ -141,7 +148,11 @@ impl Tap {
                 () = app.interrupted() => return Ok(()),
             };
             self.note_violation(schema::check_reply(&request, &reply));
-            if !is_worker && request["op"] != "hello" {
+            self.batches
+                .lock()
+                .unwrap()
+                .extend(reply["messages"].as_array().cloned());
+            if !is_worker && request["op"] != "hello" && request["op"] != "published" {
                 self.record(&request);
                 self.edit_scripts(&mut reply);
             }
@@ -152,7 +163,7 @@ impl Tap {
             }
             self.pass(is_reply).await?;
             let reply = self.take_replacement(&request, is_reply).unwrap_or(reply);
-            app.write(&reply.to_string()).await?;
+            app.write_reply(reply).await?;
         }
     }
 

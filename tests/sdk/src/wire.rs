@@ -3,12 +3,14 @@
 use std::io;
 use std::path::Path;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
 /// The version of the protocol that the harness implements.
-pub const VERSION: u32 = 4;
+pub const VERSION: u32 = 5;
 
 /// Earlier versions do not number their requests.
 const FIRST_NUMBERED_VERSION: u32 = 2;
@@ -79,14 +81,46 @@ impl Wire {
         self.stream.write_all(format!("{line}\n").as_bytes()).await
     }
 
+    /// Forwards a reply that [`read`](Self::read) has returned.
+    pub(crate) async fn write_reply(&mut self, mut reply: Value) -> io::Result<()> {
+        let mut bodies = Vec::new();
+        for message in messages_mut(&mut reply) {
+            bodies.extend(body(message));
+            message.as_object_mut().unwrap().remove("body");
+        }
+        self.write(&reply.to_string()).await?;
+        self.stream.write_all(&bodies).await
+    }
+
+    /// Reads a line, and gives each of its messages the field `body`, in base64.
     pub async fn read(&mut self) -> io::Result<Value> {
         let mut line = String::new();
         self.stream.read_line(&mut line).await?;
-        Ok(serde_json::from_str(&line)?)
+        let mut line = serde_json::from_str(&line)?;
+        for message in messages_mut(&mut line) {
+            let mut body = vec![0; serde_json::from_value(message["body_bytes"].clone())?];
+            self.stream.read_exact(&mut body).await?;
+            message["body"] = BASE64.encode(body).into();
+        }
+        Ok(line)
     }
 
     /// Returns when the other side has closed the connection or sent something.
     pub(crate) async fn interrupted(&mut self) {
         _ = self.stream.fill_buf().await;
     }
+}
+
+/// Returns the body of a message that [`Wire::read`] has returned.
+#[must_use]
+pub fn body(message: &Value) -> Vec<u8> {
+    BASE64.decode(message["body"].as_str().unwrap()).unwrap()
+}
+
+fn messages_mut(reply: &mut Value) -> impl Iterator<Item = &mut Value> {
+    reply
+        .get_mut("messages")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
 }

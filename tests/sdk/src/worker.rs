@@ -3,12 +3,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use base64::Engine as _;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::sql::Sql;
-use crate::wire::Wire;
+use crate::sql::{Sql, join_script};
+use crate::wire::{Wire, body};
 
 /// More than the library's limit of 16 transactions per topic.
 pub const WORKER_COUNT: usize = 20;
@@ -31,11 +30,10 @@ impl Worker {
     /// Waits up to 5 s for a job, and returns a message's body or a step's input.
     pub async fn poll(&mut self) -> Option<String> {
         let job = self.0.request(&json!({ "op": "next" })).await.unwrap();
-        let Some(body) = job["message"]["body"].as_str() else {
-            return job["step"]["input"].as_str().map(str::to_owned);
-        };
-        let body = base64::engine::general_purpose::STANDARD.decode(body).unwrap();
-        Some(String::from_utf8(body).unwrap())
+        match job["messages"].get(0) {
+            Some(message) => Some(String::from_utf8(body(message)).unwrap()),
+            None => job["step"]["input"].as_str().map(str::to_owned),
+        }
     }
 
     pub async fn next(&mut self) -> String {
@@ -48,19 +46,26 @@ impl Worker {
         }
     }
 
-    /// Commits the handler of a message in this database.
+    /// Commits the handler of a message in this database. On PostgreSQL, it reports the receipt.
     pub async fn commit(&mut self, url: &str) {
         let scripts = self.0.request(&json!({ "op": "branch" })).await.unwrap();
         let mut sql = Sql::connect(url).await.unwrap();
+        let mut receipt = None;
         if scripts["engine"] == "postgres" {
-            sql.run("BEGIN").await.unwrap();
-        }
-        for script in ["begin", "end"] {
-            for statement in scripts[script].as_array().unwrap() {
+            let [begin, end] = [("begin", false), ("end", true)]
+                .map(|(script, with_receipt)| join_script(&scripts, &scripts[script], with_receipt));
+            receipt = sql.run(&format!("BEGIN; {begin}; {end}")).await.unwrap().pop();
+        } else {
+            for statement in ["begin", "end"]
+                .iter()
+                .flat_map(|script| scripts[script].as_array().unwrap())
+            {
                 sql.run(statement.as_str().unwrap()).await.unwrap();
             }
         }
-        self.end(Value::Null).await;
+        let database = scripts["database"].as_str().unwrap();
+        let end = json!({ "op": "end", "branches": { database: { "receipt": receipt } } });
+        assert_eq!(self.0.request(&end).await.unwrap(), json!({}));
     }
 
     pub async fn end(&mut self, error: Value) {

@@ -338,6 +338,15 @@ impl World {
         result.unwrap_or_else(|_| panic!("`{sql}` is blocked")).unwrap()
     }
 
+    /// Qualifies the name of one of Synod's tables.
+    #[must_use]
+    pub fn system_table(&self, name: &str) -> String {
+        match self.adapter.engine {
+            Engine::Postgres => format!("synod.{name}"),
+            Engine::MariaDb | Engine::MySql => name.to_owned(),
+        }
+    }
+
     /// Waits until no branch is prepared.
     pub async fn settle(&self) {
         let list = match self.adapter.engine {

@@ -18,7 +18,7 @@ use std::panic::AssertUnwindSafe;
 use futures::FutureExt as _;
 use synod_processes::process::{binary, command};
 use synod_sdk_tests::faults::{self, Party};
-use synod_sdk_tests::{Adapter, Engine, World, deadlocks, outages, round_trips, rules};
+use synod_sdk_tests::{Adapter, Engine, World, deadlocks, messages, outages, round_trips, rules};
 
 /// The ways in which `sdk_adapter` can be broken, each with the rule that it violates.
 const DEFECTS: [(u32, &str); 38] = [
@@ -111,6 +111,18 @@ async fn t24_random_faults_leave_the_ledgers_equal_on_mysql() {
 
 #[tokio::test]
 #[ignore = "harness"]
+async fn messages_take_effect_once_and_in_order_under_kills_on_postgres() {
+    messages::check_under_kills(&mut World::start(adapter(Engine::Postgres)).await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL and MariaDB"]
+async fn messages_take_effect_once_and_in_order_under_kills_on_mysql() {
+    messages::check_under_kills(&mut World::start(adapter(mysql())).await).await;
+}
+
+#[tokio::test]
+#[ignore = "harness"]
 async fn t24_agent_can_fail_at_each_point() {
     faults::check_each_point(&mut World::start(adapter(Engine::Postgres)).await, Party::Agent).await;
 }
@@ -165,4 +177,18 @@ async fn c17_harness_rejects_an_adapter_that_breaks_any_rule() {
         // A branch that is left over could make the next case fail for the wrong reason.
         world.settle().await;
     }
+}
+
+#[tokio::test]
+#[ignore = "harness"]
+async fn c17_harness_rejects_an_adapter_that_drops_the_end_of_a_batch() {
+    let adapter = Adapter {
+        integration: "drops-end-of-batch",
+        ..adapter(Engine::Postgres)
+    };
+    let world = World::start(adapter).await;
+    let checked = AssertUnwindSafe(messages::check_batches(&world))
+        .catch_unwind()
+        .await;
+    assert!(checked.is_err());
 }

@@ -229,7 +229,7 @@ async fn standalone_agents_relay_over_http() {
         .request(&json!({ "op": "subscribe", "topic": "placed" }))
         .await
         .unwrap();
-    while worker.request(&json!({ "op": "next" })).await.unwrap()["message"]["body"] != "b3JkZXIgMTc=" {}
+    while worker.request(&json!({ "op": "next" })).await.unwrap()["messages"][0]["body"] != "b3JkZXIgMTc=" {}
     let refused = Wire::connect(&socket)
         .await
         .unwrap()

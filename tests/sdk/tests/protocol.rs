@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use synod_processes::{STEP_TIMEOUT, eventually};
 use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
+use synod_sdk_tests::worker::Worker;
 use synod_sdk_tests::{Engine, World, schema};
 use tokio::net::UnixStream;
 
@@ -162,21 +163,28 @@ async fn t24_agent_believes_no_client() {
         assert!(error.contains("give both the same"), "{error}");
     }
     assert_eq!(world.ledgers("").await, [vec!["healthy"], vec![]]);
+}
 
-    // A message stays until its deduplication row exists.
-    let mut worker = Wire::connect(&world.socket(0)).await.unwrap();
-    worker
-        .request(&json!({ "op": "subscribe", "database": "a", "topic": "own" }))
-        .await
-        .unwrap();
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn t24_message_stays_without_its_row_or_the_receipt_of_its_attempt() {
+    let world = World::without_apps(adapter(Engine::Postgres)).await;
+    let subscription = json!({ "database": "a", "topic": "own" });
+    let mut worker = Worker::subscribe(&world.socket(0), subscription).await.0;
+    let mut sql = Sql::connect(&world.login_url(0, "a")).await.unwrap();
     world.query("a", "SELECT synod.publish('own', 'body')").await;
-    for attempt in [1, 2] {
+    let mut receipt = None;
+    // The first attempt reports no receipt, and each later one that of the previous attempt's scripts.
+    for attempt in 1..=3 {
         let mut job = json!({});
-        while job["message"].is_null() {
+        while job["messages"].is_null() {
             job = worker.request(&json!({ "op": "next" })).await.unwrap();
         }
-        assert_eq!(job["message"]["attempt"], attempt);
+        assert_eq!(job["messages"][0]["attempt"], attempt);
+        let scripts = worker.request(&json!({ "op": "branch" })).await.unwrap();
+        let end = json!({ "op": "end", "branches": { "a": { "receipt": receipt } } });
         worker.request(&end).await.unwrap();
+        receipt = sql.run(scripts["receipt"].as_str().unwrap()).await.unwrap().pop();
     }
 }
 

@@ -269,6 +269,18 @@ impl<T> Scheduler<T> {
         self.max_concurrent_batches = count.max(1);
     }
 
+    /// Replaces the limit that was given to [`new`](Self::new), for handlers that come and go.
+    pub fn set_batch_len_limit(&mut self, limit: usize) {
+        self.batch_len_limit = limit.clamp(1, MAX_BATCH_LEN);
+        self.max_batch_len = self.max_batch_len.min(self.batch_len_limit);
+    }
+
+    /// Returns how many messages the next batch can have.
+    #[must_use]
+    pub fn max_batch_len(&self) -> usize {
+        self.max_batch_len
+    }
+
     /// Queues consecutive messages of one key. [`poll_result`](Self::poll_result) returns `handle` exactly once.
     pub fn submit(&mut self, handle: T, run: Vec<Delivery>) {
         if run.is_empty() {

@@ -150,7 +150,7 @@ impl<'a> DeliveriesSql<'a> {
         let inbox = variables.substitute(inbox.into());
         let topic = variables.substitute(deliveries[0].topic.as_bytes().into());
         let (mut rows, mut is_row) = (Vec::new(), BTreeMap::new());
-        for delivery in in_lock_order(deliveries) {
+        for delivery in in_lock_order(deliveries.iter().copied()) {
             let identity = (&*delivery.source, &*delivery.id);
             let [source, id] =
                 [identity.0, identity.1].map(|text| variables.substitute(text.as_bytes().into()));

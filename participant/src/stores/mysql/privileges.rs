@@ -18,6 +18,7 @@ const EXECUTE_DENIED: u16 = 1370;
 const COMMENTED_PUBLISHER_GRANTS: &str = "
 -- For another login that calls the procedures, or is the definer of a trigger that does:
 -- GRANT EXECUTE ON PROCEDURE synod_publish TO publisher;
+-- GRANT EXECUTE ON PROCEDURE synod_publish_many TO publisher;
 -- GRANT EXECUTE ON PROCEDURE synod_lock_topic TO publisher;
 -- GRANT SELECT ON synod_resource TO publisher;
 -- GRANT SELECT ON synod_outbox_subscription TO publisher;

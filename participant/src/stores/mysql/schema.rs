@@ -13,8 +13,9 @@ pub(super) const MIGRATIONS: [&str; 2] = [
 /// The procedures that applications call, each with the statement that creates it. No migration does, because
 /// `mysqldump` omits procedures by default. Each records its version and checksum in its `COMMENT`, since only its
 /// definer can read its body. A change must raise that version, and come with a migration.
-pub(super) const PROCEDURES: [(&str, &str); 2] = [
+pub(super) const PROCEDURES: [(&str, &str); 3] = [
     ("synod_publish", include_str!("publish.sql")),
+    ("synod_publish_many", include_str!("publish_many.sql")),
     ("synod_lock_topic", include_str!("lock_topic.sql")),
 ];
 

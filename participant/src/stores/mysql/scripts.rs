@@ -1,9 +1,10 @@
 //! The [agent's scripts](crate::stores::sql::scripts) on MySQL and MariaDB. Each string is one statement, because drivers
 //! reject several by default. They change the session, so the application closes its connection if one fails.
 
-use synod_proto::ids::{BranchId, UnixMillis};
+use synod_proto::ids::BranchId;
 
 use super::flavor::Flavor;
+use super::message_sql::MySqlMessageSql;
 use super::messages::DIALECT;
 use super::phase_two::{PreparedBranch, UNKNOWN_XID};
 use super::transaction_sql::{
@@ -11,9 +12,79 @@ use super::transaction_sql::{
 };
 use super::{MySqlDatabase, error_number, termination, xid};
 use crate::inbox::Delivery;
+use crate::inbox::store::digest;
 use crate::resource::{BranchContext, ResourceError};
-use crate::stores::sql::scripts::{HealthCheck, Record, RecordSql, ScriptStore, Scripts};
-use crate::stores::sql::{BranchName, ConnectionOwner, DEDUP_TIME_COLUMNS, Enlistment, SqlValue};
+use crate::stores::sql::scripts::{
+    AppliedMessages, BarrierSql, HealthCheck, MessageIdentity, Record, ScriptStore, Scripts, oldest_time,
+};
+use crate::stores::sql::{
+    BranchName, ConnectionOwner, DEDUP_TIME_COLUMNS, Enlistment, SqlValue, Statement, dedup_times_sql,
+    horizon_sql, in_lock_order, statement, time_value,
+};
+
+/// An expression that fails with error 1242. The agent then finds the reason in the handler's rows.
+const NEEDS_NO_HANDLER: &str = "(SELECT 1 UNION SELECT 2)";
+
+/// The statements on the rows that commit with a handler's work.
+struct RecordSql {
+    /// Inserts or locks the rows before the work.
+    lock: String,
+    /// Must hold once they are locked.
+    condition: Option<String>,
+    /// Writes them after the work.
+    update: String,
+    /// The least `ROW_COUNT()` of `update` if it finds all rows.
+    row_count: usize,
+}
+
+impl RecordSql {
+    fn of_messages(inbox: &str, deliveries: &[Delivery]) -> Self {
+        let rows = in_lock_order(deliveries).into_iter().map(|delivery| {
+            statement!(
+                "(?, ?, ?, ?, ?, ?)",
+                inbox.as_bytes(),
+                delivery.topic.as_bytes(),
+                delivery.source.as_bytes(),
+                delivery.id.as_bytes(),
+                digest(delivery),
+                dedup_times_sql(&MySqlMessageSql, &time_value(delivery.time).into())
+            )
+        });
+        let upsert = format!(
+            "INSERT INTO synod_inbox (consumer, topic, source, id, digest, {DEDUP_TIME_COLUMNS}) VALUES {} \
+             ON DUPLICATE KEY UPDATE",
+            filled(&Statement::join(", ", rows))
+        );
+        let times = DEDUP_TIME_COLUMNS.split(", ");
+        let times = Vec::from_iter(times.map(|column| format!("{column} = VALUES({column})")));
+        let horizon = horizon_sql(&MySqlMessageSql, inbox.as_bytes().into());
+        Self {
+            lock: format!(
+                "{upsert} digest = IF(is_applied, {NEEDS_NO_HANDLER}, VALUES(digest)), {}",
+                times.join(", ")
+            ),
+            condition: oldest_time(deliveries)
+                .map(|time| filled(&statement!("? <= ?", horizon, time_value(Some(time))))),
+            // For an `UPDATE` with a list of keys, MariaDB may lock all rows of the inbox.
+            update: format!("{upsert} is_applied = TRUE"),
+            // A row counts twice if it is updated, and once if it is inserted.
+            row_count: 2 * deliveries.len(),
+        }
+    }
+
+    fn of_barrier(sql: BarrierSql) -> Self {
+        Self {
+            lock: format!("{} ON DUPLICATE KEY UPDATE state = state", sql.insert),
+            condition: Some(sql.condition),
+            update: sql.update,
+            row_count: 1,
+        }
+    }
+}
+
+fn filled(statement: &Statement) -> String {
+    DIALECT.fill(&statement.sql, &statement.values)
+}
 
 /// Returns the tag in a row of `XA RECOVER`, if that lists the transaction of a handler.
 fn handler_tag(row: &[SqlValue]) -> Option<u64> {
@@ -64,38 +135,23 @@ impl TransactionSql {
     }
 
     pub(super) fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {
-        let RecordSql {
-            insert,
-            is_row,
-            mut condition,
-            update,
-            ..
-        } = RecordSql::new(&DIALECT, record);
-        let (replaced, update) = match update {
-            Some(update) => ("state = state".to_owned(), update),
-            None => {
-                condition =
-                    format!("NOT (SELECT is_applied FROM synod_inbox WHERE {is_row}) AND {condition}");
-                let columns = ["digest"].into_iter().chain(DEDUP_TIME_COLUMNS.split(", "));
-                let replaced = Vec::from_iter(columns.map(|column| format!("{column} = VALUES({column})")));
-                (
-                    replaced.join(", "),
-                    format!("UPDATE synod_inbox SET is_applied = TRUE WHERE {is_row}"),
-                )
+        let sql = match record {
+            Record::Messages(inbox, deliveries) => RecordSql::of_messages(inbox, deliveries),
+            Record::Barrier(barrier, id, row) => {
+                RecordSql::of_barrier(BarrierSql::new(&DIALECT, barrier, id, row))
             }
         };
         let application = ConnectionOwner::Application(enlistment);
         let tables = &self.tables;
         let mut begin = self.begin_handler(application, enlistment.left_ms);
-        begin.extend([
-            tables.sql(&format!("{insert} ON DUPLICATE KEY UPDATE {replaced}")),
-            // Fails with error 1242. The agent then finds the reason in the row.
+        begin.push(tables.sql(&sql.lock));
+        begin.extend(sql.condition.map(|condition| {
             tables.sql(&format!(
-                "SELECT IF({condition}, 0, (SELECT 1 UNION SELECT 2)) INTO @synod.unused"
-            )),
-        ]);
+                "SELECT IF({condition}, 0, {NEEDS_NO_HANDLER}) INTO @synod.unused"
+            ))
+        }));
         let mut end = self.check_work(false);
-        end.extend(record_handler(tables.sql(&update)));
+        end.extend(record_handler(tables.sql(&sql.update), sql.row_count));
         end.extend(self.commit(application));
         let rollback = self.rollback_script(application, &handler_xid(enlistment.tag));
         Scripts { begin, end, rollback }
@@ -199,15 +255,31 @@ impl ScriptStore for MySqlDatabase {
     async fn find_applied(
         &self,
         inbox: &str,
-        delivery: &Delivery,
-    ) -> Result<(Option<u64>, UnixMillis), ResourceError> {
-        let store = &self.inner.sql_store;
-        store
-            .find_applied(
-                RecordSql::new(&DIALECT, Record::Message(inbox, delivery)),
-                "is_applied",
+        topic: &str,
+        messages: &[MessageIdentity],
+    ) -> Result<AppliedMessages, ResourceError> {
+        let rows = messages.iter().enumerate().map(|(index, message)| {
+            statement!(
+                "SELECT ? AS position, ? AS given_source, ? AS given_id",
+                index,
+                message.source.as_bytes(),
+                message.id.as_bytes()
             )
-            .await
+        });
+        // For a list of keys, MariaDB may read all rows of the inbox. With a limit, `sql_select_limit` does not apply.
+        let select_rows = statement!(
+            "SELECT position, digest FROM (?) AS given STRAIGHT_JOIN synod_inbox FORCE INDEX (PRIMARY) \
+             ON consumer = ? AND topic = ? AND source = given_source AND id = given_id WHERE is_applied LIMIT ?",
+            Statement::join(" UNION ALL ", rows),
+            inbox.as_bytes(),
+            topic.as_bytes(),
+            messages.len() + 1
+        );
+        let horizon = horizon_sql(&MySqlMessageSql, inbox.as_bytes().into());
+        // With literals, because each count would be another prepared statement.
+        let [select_rows, horizon] = [select_rows, horizon].map(|sql| statement!(filled(&sql)));
+        let store = &self.inner.sql_store;
+        store.find_applied(messages.len(), select_rows, horizon).await
     }
 
     async fn terminate(&self, tag: u64) -> Result<bool, ResourceError> {

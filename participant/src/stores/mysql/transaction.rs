@@ -93,7 +93,9 @@ impl MySqlTransaction {
     fn end_work_sql(&mut self, applied_count: usize) -> String {
         let check = self.check_sql();
         let updates = self.applied.drain(..applied_count);
-        let applied = script(&Vec::from_iter(updates.flat_map(record_handler)));
+        let applied = script(&Vec::from_iter(
+            updates.flat_map(|update| record_handler(update, 1)),
+        ));
         format!("{check} {} {applied}", self.pooled().restore_sql)
     }
 

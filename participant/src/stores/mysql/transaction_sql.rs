@@ -292,11 +292,11 @@ pub(super) fn rollback_ended_branch(name: &BranchName) -> String {
     format!("XA ROLLBACK {}; {AUTOCOMMIT};", xid(name))
 }
 
-/// Runs the update that records a handler as applied, and fails unless it finds its row. That row was written before the
-/// work, so it shows that the earlier writes still exist.
-pub(super) fn record_handler(update: String) -> [String; 2] {
+/// Runs the update that records a handler as applied, and fails unless it counts this many rows. They were written before
+/// the work, so they show that the earlier writes still exist.
+pub(super) fn record_handler(update: String, row_count: usize) -> [String; 2] {
     let has_row = SessionCheck::new(
-        "ROW_COUNT() > 0",
+        format!("ROW_COUNT() >= {row_count}"),
         "the earlier writes of this handler were undone; keep unique_checks on and delete no row of Synod",
     );
     [update, format!("SET {}", require(&[has_row]))]
@@ -460,6 +460,7 @@ mod tests {
         let check = |has_savepoint| script(&sql.check_work(has_savepoint)) + restore;
         let record = script(&record_handler(
             "/* Updates the row in synod_inbox or synod_barrier */".to_owned(),
+            1,
         ));
         let listing = [
             list(

@@ -145,14 +145,16 @@ impl PostgresDatabase {
         inbox: &str,
         deliveries: &[&Delivery],
     ) -> Result<DedupState, sqlx::Error> {
-        let rows = in_lock_order(deliveries).into_iter().map(|delivery| {
-            vec![
-                (&*delivery.source).into(),
-                (&*delivery.id).into(),
-                time_value(delivery.time).into(),
-                digest(delivery).into(),
-            ]
-        });
+        let rows = in_lock_order(deliveries.iter().copied())
+            .into_iter()
+            .map(|delivery| {
+                vec![
+                    (&*delivery.source).into(),
+                    (&*delivery.id).into(),
+                    time_value(delivery.time).into(),
+                    digest(delivery).into(),
+                ]
+            });
         let topic = &*deliveries[0].topic;
         let insert = statement!(
             format!(

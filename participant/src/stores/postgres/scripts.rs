@@ -1,18 +1,24 @@
 //! The [agent's scripts](crate::stores::sql::scripts) on PostgreSQL. Nothing outlives the transaction, so they
 //! also work behind a pooler in transaction mode.
 
-use synod_proto::ids::{BranchId, UnixMillis};
+use synod_proto::ids::BranchId;
 
+use super::message_sql::PostgresMessageSql;
 use super::messages::DIALECT;
 use super::standbys::HAS_STANDBYS;
-use super::transaction_sql::{FORBID_WRITES, SERVER_FINGERPRINT, TransactionSql, end_read_only_work, gid};
+use super::transaction_sql::{
+    FORBID_WRITES, SERVER_FINGERPRINT, TransactionSql, end_read_only_work, forbid_commit, gid,
+};
 use super::{PgBranchPhase, PostgresDatabase, termination};
 use crate::inbox::Delivery;
+use crate::inbox::store::digest;
 use crate::resource::{BranchContext, ResourceError};
-use crate::stores::sql::scripts::{HealthCheck, Record, RecordSql, ScriptStore, Scripts};
+use crate::stores::sql::scripts::{
+    AppliedMessages, BarrierSql, HealthCheck, MessageIdentity, Record, ScriptStore, Scripts, oldest_time,
+};
 use crate::stores::sql::{
     BranchName, ConnectionOwner, Enlistment, Replication as _, ReplicationError, SqlConnection as _,
-    SqlValue, with_timeout,
+    SqlValue, horizon_sql, in_lock_order, statement, termination_delay_ms, time_value, with_timeout,
 };
 
 /// Returns the query for the expressions that `synod_end_work` and the `begin` script evaluate.
@@ -25,6 +31,24 @@ fn fingerprint_sql(is_role_shared: bool) -> String {
 
 fn unterminated(sql: &str) -> String {
     sql.trim().trim_end_matches(';').to_owned()
+}
+
+/// Returns an expression for a text. It is a plain literal, which the server parses fastest, if none of its characters means
+/// anything in a string, whatever the session's settings and the application's driver.
+fn text_literal(text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b" \",-./:_{}".contains(&byte);
+    match text.bytes().all(is_plain) {
+        true => format!("'{text}'"),
+        false => DIALECT.fill("?", &[(DIALECT.name)(text)]),
+    }
+}
+
+/// Returns an expression for an array. Unlike `ARRAY[…]`, it is one constant for `pg_stat_statements`, whatever its length.
+fn array_literal(element_type: &str, elements: impl IntoIterator<Item = impl ToString>) -> String {
+    let quote = |element: String| format!("\"{}\"", element.replace('\\', "\\\\").replace('"', "\\\""));
+    let elements = Vec::from_iter(elements.into_iter().map(|element| quote(element.to_string())));
+    let array = text_literal(&format!("{{{}}}", elements.join(",")));
+    format!("{array}::{element_type}[]")
 }
 
 impl TransactionSql {
@@ -61,37 +85,77 @@ impl TransactionSql {
     }
 
     pub(super) fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {
-        let RecordSql {
-            mut insert,
-            condition,
-            owner,
-            update,
-            ..
-        } = RecordSql::new(&DIALECT, record);
-        // A duplicate message violates the primary key.
-        if update.is_some() {
-            insert.push_str(" ON CONFLICT (barrier, id) DO UPDATE SET id = excluded.id");
-        }
-        // See `read_horizon` for the second insert.
-        let lock = self.tables.sql(&format!(
-            "{insert}; INSERT INTO synod_inbox_horizon SELECT {owner}, 'epoch' \
-             WHERE current_setting('transaction_isolation') <> 'read committed' ON CONFLICT DO NOTHING; \
-             SELECT current_setting('synod: this message or step needs no handler any more') WHERE NOT ({condition})"
-        ));
-        let update = self
-            .tables
-            .sql(&update.map_or_else(String::new, |update| update + ";"));
         let application = ConnectionOwner::Application(enlistment);
-        let begin = self.begin(application, enlistment.left_ms, None);
+        let (begin, update) = match record {
+            Record::Messages(inbox, deliveries) => {
+                (self.begin_messages(enlistment, inbox, deliveries), String::new())
+            }
+            Record::Barrier(barrier, id, row) => {
+                let BarrierSql {
+                    insert,
+                    condition,
+                    update,
+                } = BarrierSql::new(&DIALECT, barrier, id, row);
+                let owner = DIALECT.fill("?", &[(DIALECT.name)(barrier)]);
+                // See `read_horizon` for the second insert.
+                let lock = self.tables.sql(&format!(
+                    "{insert} ON CONFLICT (barrier, id) DO UPDATE SET id = excluded.id; \
+                     INSERT INTO synod_inbox_horizon SELECT {owner}, 'epoch' \
+                     WHERE current_setting('transaction_isolation') <> 'read committed' ON CONFLICT DO NOTHING; \
+                     SELECT current_setting('synod: this message or step needs no handler any more') WHERE NOT ({condition})"
+                ));
+                let begin = self.begin(application, enlistment.left_ms, None);
+                (format!("{begin} {lock}"), self.tables.sql(&format!("{update};")))
+            }
+        };
         let end_work = self.end_work(application, false, None);
         Scripts {
-            begin: vec![format!("{begin} {lock}")],
+            begin: vec![begin],
             end: vec![unterminated(&format!(
                 "{end_work} {update} {}",
                 self.commit(application)
             ))],
             rollback: Vec::new(),
         }
+    }
+
+    /// Does the work of [`begin`](Self::begin) and inserts the deduplication rows, in a function whose plans are cached.
+    fn begin_messages(&self, enlistment: Enlistment, inbox: &str, deliveries: &[Delivery]) -> String {
+        let Enlistment {
+            tag,
+            fingerprint: [_, server],
+            left_ms,
+        } = enlistment;
+        let mut settings = vec![
+            "lock_timeout".to_owned(),
+            left_ms.min(self.lock_timeout_ms).to_string(),
+            "application_name".to_owned(),
+            termination::published_name(left_ms, None, &format!("{tag:x}")),
+        ];
+        settings.extend(self.deadline_settings.assignments(termination_delay_ms(left_ms)));
+        let rows = in_lock_order(deliveries);
+        let oldest = oldest_time(deliveries).map(|time| time_value(Some(time)).to_string());
+        let arguments = [
+            server.to_string(),
+            tag.to_string(),
+            array_literal("text", settings),
+            text_literal(inbox),
+            text_literal(&deliveries[0].topic),
+            array_literal("text", rows.iter().map(|row| &row.source)),
+            array_literal("text", rows.iter().map(|row| &row.id)),
+            array_literal("bigint", rows.iter().map(|row| digest(row).cast_signed())),
+            array_literal("bigint", rows.iter().map(|row| time_value(row.time))),
+            oldest.unwrap_or_else(|| "NULL".to_owned()),
+        ];
+        // In a session that has outlived its login, `session_user` fails with an error that the agent recognizes. The call
+        // would only report a missing privilege.
+        unterminated(&format!(
+            "SET TRANSACTION READ WRITE; SELECT 1 WHERE session_user IS NULL; \
+             SELECT 1 WHERE NOT {}.synod_begin_handler({}); {}",
+            self.tables.quoted_schema(),
+            arguments.join(", "),
+            forbid_commit(ConnectionOwner::Application(enlistment))
+        ))
     }
 }
 
@@ -171,13 +235,25 @@ impl ScriptStore for PostgresDatabase {
     async fn find_applied(
         &self,
         inbox: &str,
-        delivery: &Delivery,
-    ) -> Result<(Option<u64>, UnixMillis), ResourceError> {
+        topic: &str,
+        messages: &[MessageIdentity],
+    ) -> Result<AppliedMessages, ResourceError> {
+        let column = |value: fn(&MessageIdentity) -> &str| {
+            SqlValue::Array(messages.iter().map(|message| value(message).into()).collect())
+        };
+        // The limit keeps the subquery from becoming a join, and `|| ''` the planner from reading all rows of the inbox.
+        let select_rows = statement!(
+            "SELECT position - 1, digest FROM unnest(?, ?) WITH ORDINALITY AS given (id, source, position), \
+             LATERAL (SELECT digest FROM synod_inbox WHERE id = given.id AND source = given.source \
+             AND topic = ? AND consumer || '' = ? LIMIT 1) AS applied",
+            column(|message| &message.id),
+            column(|message| &message.source),
+            topic,
+            inbox
+        );
+        let horizon = horizon_sql(&PostgresMessageSql, inbox.into());
         let store = &self.inner.sql_store;
-        let mut record = RecordSql::new(&DIALECT, Record::Message(inbox, delivery));
-        // Otherwise the planner may read all rows of the inbox.
-        record.is_row = record.is_row.replacen("consumer", "consumer || ''", 1);
-        store.find_applied(record, "TRUE").await
+        store.find_applied(messages.len(), select_rows, horizon).await
     }
 
     async fn terminate(&self, tag: u64) -> Result<bool, ResourceError> {

@@ -106,6 +106,21 @@ impl DeadlineSettings {
         })
     }
 
+    /// Returns the assignments of [`set_timeouts`](Self::set_timeouts) as names and values in turn.
+    #[cfg(feature = "agent")]
+    pub(super) fn assignments(&self, delay_ms: u64) -> Vec<String> {
+        let mut assignments = Vec::new();
+        for (timeout, &configured_ms) in &self.timeouts {
+            if configured_ms > delay_ms {
+                assignments.extend([timeout.clone(), "0".to_owned()]);
+            }
+            if configured_ms == 0 || configured_ms > delay_ms {
+                assignments.extend([timeout.clone(), delay_ms.to_string()]);
+            }
+        }
+        assignments
+    }
+
     /// Returns a list of expressions that set the server's timeouts until the transaction ends or is prepared. `delay_ms` is
     /// a text parameter or a string literal.
     pub(super) fn set_timeouts(&self, delay_ms: &str) -> String {

@@ -342,7 +342,7 @@ pub(super) fn gid(name: &BranchName) -> String {
 }
 
 /// Declares a cursor whose query fails. `COMMIT` runs that query, so the work cannot commit while the cursor is open.
-fn forbid_commit(owner: ConnectionOwner) -> String {
+pub(super) fn forbid_commit(owner: ConnectionOwner) -> String {
     let remedy = match owner {
         Library(_) => "a nested `begin`",
         Application(_) => "a savepoint",

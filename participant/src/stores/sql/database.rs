@@ -266,6 +266,30 @@ where
     ) -> Result<QueryResult, ResourceError> {
         let mut connection = self.acquire().await?;
         let result = with_timeout(connection.run_script(self.in_transaction(select))).await;
+        self.finish_search(connection, result, is_found).await
+    }
+
+    /// Like [`find_commit`](Self::find_commit), on a connection for messages. It fails if the pool's last check has found the
+    /// server read-only, so that the application is given no work for it.
+    #[cfg(feature = "agent")]
+    pub(super) async fn find_inbox_commit(
+        &self,
+        select: Statement,
+        is_found: fn(&QueryResult) -> bool,
+    ) -> Result<QueryResult, ResourceError> {
+        let mut connection = self.messaging_connections.acquire().await?;
+        connection.access.require_writes()?;
+        let result = with_timeout(self.tables.run_each(&mut connection, vec![select])).await;
+        self.finish_search(connection, result, is_found).await
+    }
+
+    #[cfg(feature = "postgres")]
+    async fn finish_search(
+        &self,
+        mut connection: PooledConnection<C>,
+        result: Result<QueryResult, sqlx::Error>,
+        is_found: fn(&QueryResult) -> bool,
+    ) -> Result<QueryResult, ResourceError> {
         if let Some(replication) = &self.replication
             && result.as_ref().is_ok_and(is_found)
         {

@@ -13,8 +13,10 @@ pub(in crate::stores) const DEDUP_TIME_COLUMNS: &str = "is_timed, message_time, 
 
 /// Returns the deliveries in the order in which their rows are inserted. All transactions use the same order, so
 /// those with common messages do not deadlock.
-pub(in crate::stores) fn in_lock_order<'a>(deliveries: &[&'a Delivery]) -> Vec<&'a Delivery> {
-    let mut sorted = deliveries.to_vec();
+pub(in crate::stores) fn in_lock_order<'a>(
+    deliveries: impl IntoIterator<Item = &'a Delivery>,
+) -> Vec<&'a Delivery> {
+    let mut sorted = Vec::from_iter(deliveries);
     sorted.sort_unstable_by_key(|&delivery| (&delivery.source, &delivery.id));
     sorted
 }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use synod_participant_core::step::StepId;
 use synod_participant_core::step::barrier::StepState;
-use synod_proto::ids::BranchId;
+use synod_proto::ids::{BranchId, UnixMillis};
 
 use super::scripts::{Record, Scripts};
 use super::{BranchName, Enlistment};
@@ -34,13 +34,16 @@ fn step() -> StepId {
     "01234567-89ab-7000-8000-000000000000/1/1/1".parse().unwrap()
 }
 
-/// Lists the agent's scripts for a branch, a read-only route, a message's handler and a barrier's try.
+/// Lists the agent's scripts for a branch, a read-only route, the handlers of a message and a batch, and a barrier's try.
 pub(in crate::stores) fn list_scripts(
     branch: Scripts,
     read_only: Scripts,
     handler: impl Fn(Record<'_>) -> Scripts,
 ) -> String {
-    let delivery = Delivery::new("orders".to_owned(), "17".to_owned(), "placed".to_owned());
+    let deliveries = [
+        Delivery::new("orders", "17", "placed").with_time(Some(UnixMillis(4444))),
+        Delivery::new("orders", "18's", "placed"),
+    ];
     let row = BarrierRow {
         state: StepState::Tried,
         output: b"null".to_vec().into(),
@@ -51,7 +54,14 @@ pub(in crate::stores) fn list_scripts(
     for (kind, scripts) in [
         ("A branch", branch),
         ("A read-only route", read_only),
-        ("A message's handler", handler(Record::Message("shop", &delivery))),
+        (
+            "A message's handler",
+            handler(Record::Messages("shop", &deliveries[..1])),
+        ),
+        (
+            "A batch's handler",
+            handler(Record::Messages("shop", &deliveries)),
+        ),
         ("A barrier's try", handler(Record::Barrier("shop", step(), &row))),
     ] {
         listing += &list(&format!("{kind}: before the work"), &[scripts.begin.join(";")]);

@@ -9,12 +9,8 @@ use synod_participant_core::step::barrier::StepState;
 use synod_proto::ids::{BranchId, UnixMillis};
 
 pub(crate) use super::health::HealthCheck;
-use super::{
-    DEDUP_TIME_COLUMNS, Dialect, Enlistment, SqlConnection, SqlStore, Statement, SystemDatabase as _,
-    dedup_times_sql, horizon_sql, state_name, statement, time_value,
-};
+use super::{Dialect, Enlistment, SqlConnection, SqlStore, Statement, horizon_sql, state_name, statement};
 use crate::inbox::Delivery;
-use crate::inbox::store::digest;
 use crate::resource::{BranchContext, ResourceError};
 use crate::steps::barrier_store::BarrierRow;
 
@@ -29,13 +25,36 @@ pub(crate) struct Scripts {
     pub(crate) rollback: Vec<String>,
 }
 
-/// The row that commits with the work of a handler.
+/// The rows that commit with the work of a handler.
 #[derive(Clone, Copy)]
 pub(crate) enum Record<'a> {
-    /// The name of the inbox, and the message.
-    Message(&'a str, &'a Delivery),
+    /// The name of the inbox, and one or more messages of one topic with distinct identities.
+    Messages(&'a str, &'a [Delivery]),
     /// The stored name of the barrier, and the step's next row.
     Barrier(&'a str, StepId, &'a BarrierRow),
+}
+
+/// What identifies a message within its topic.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MessageIdentity {
+    pub(crate) id: String,
+    pub(crate) source: String,
+}
+
+impl MessageIdentity {
+    pub(crate) fn of(delivery: &Delivery) -> Self {
+        Self {
+            id: delivery.id.clone(),
+            source: delivery.source.clone(),
+        }
+    }
+}
+
+/// The result of [`ScriptStore::find_applied`], from one snapshot.
+pub(crate) struct AppliedMessages {
+    /// For each identity, the [digest](crate::inbox::store::digest) of the message that was applied under it, if any.
+    pub(crate) digests: Vec<Option<u64>>,
+    pub(crate) horizon: UnixMillis,
 }
 
 #[tonic::async_trait]
@@ -81,7 +100,7 @@ pub(crate) trait ScriptStore: Send + Sync {
     /// Records the name of a branch that the application has prepared, so that phase 2 need not look it up.
     fn remember_prepared(&self, enlistment: Enlistment, context: &BranchContext);
 
-    /// Returns the scripts of a handler's transaction. `begin` fails if another one has written the record, and `end`
+    /// Returns the scripts of a handler's transaction. `begin` fails if another one has written any of the rows, and `end`
     /// commits.
     fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts;
 
@@ -90,94 +109,63 @@ pub(crate) trait ScriptStore: Send + Sync {
         Ok(())
     }
 
-    /// Returns the digest of the message that was applied under this one's id, and the inbox's horizon.
+    /// Looks up one or more messages of a topic in an inbox. A row counts only once it will survive a failover (T25).
     async fn find_applied(
         &self,
         inbox: &str,
-        delivery: &Delivery,
-    ) -> Result<(Option<u64>, UnixMillis), ResourceError>;
+        topic: &str,
+        messages: &[MessageIdentity],
+    ) -> Result<AppliedMessages, ResourceError>;
 
     /// Terminates the connection on which the transaction with this tag is open. Returns whether there was one.
     async fn terminate(&self, tag: u64) -> Result<bool, ResourceError>;
 }
 
-/// The parts of a record's statements that all databases share. They have no placeholders.
-pub(in crate::stores) struct RecordSql {
-    /// Inserts the row, up to its `ON CONFLICT` clause.
-    pub(in crate::stores) insert: String,
-    /// Selects the row.
-    pub(in crate::stores) is_row: String,
-    /// Must hold once the row is locked.
-    pub(in crate::stores) condition: String,
-    /// The literal for the name of the inbox or barrier.
-    pub(in crate::stores) owner: String,
-    /// Writes a barrier's row.
-    pub(in crate::stores) update: Option<String>,
+/// Returns the earliest time that the inbox's horizon must not have passed, if any of the messages has one (T13).
+pub(in crate::stores) fn oldest_time(deliveries: &[Delivery]) -> Option<UnixMillis> {
+    let unforced = deliveries.iter().filter(|delivery| !delivery.is_forced);
+    unforced.filter_map(|delivery| delivery.time).min()
 }
 
-impl RecordSql {
-    pub(in crate::stores) fn new(dialect: &Dialect, record: Record<'_>) -> Self {
+/// The parts of the statements on a barrier's row that all databases share. They have no placeholders.
+pub(in crate::stores) struct BarrierSql {
+    /// Inserts the row, up to its `ON CONFLICT` clause.
+    pub(in crate::stores) insert: String,
+    /// Must hold once the row is locked.
+    pub(in crate::stores) condition: String,
+    /// Writes the row after the work.
+    pub(in crate::stores) update: String,
+}
+
+impl BarrierSql {
+    pub(in crate::stores) fn new(dialect: &Dialect, barrier: &str, id: StepId, row: &BarrierRow) -> Self {
         let (sql, name) = (dialect.messages, dialect.name);
         let fill = |statement: Statement| dialect.fill(&statement.sql, &statement.values);
-        match record {
-            Record::Message(inbox, delivery) => {
-                let key =
-                    [inbox, &delivery.topic, &delivery.source, &delivery.id].map(|text| name(text).into());
-                let time = delivery.time.filter(|_| !delivery.is_forced);
-                Self {
-                    insert: fill(statement!(
-                        format!(
-                            "INSERT INTO synod_inbox (consumer, topic, source, id, digest, {DEDUP_TIME_COLUMNS}) VALUES (?, ?, ?)"
-                        ),
-                        Statement::join(", ", key.clone()),
-                        digest(delivery),
-                        dedup_times_sql(sql, &time_value(delivery.time).into())
-                    )),
-                    is_row: fill(Statement::compose(
-                        "consumer = ? AND topic = ? AND source = ? AND id = ?",
-                        key.into(),
-                    )),
-                    condition: fill(time.map_or(statement!("TRUE"), |time| {
-                        statement!(
-                            "? <= ?",
-                            horizon_sql(sql, name(inbox).into()),
-                            time_value(Some(time))
-                        )
-                    })),
-                    owner: fill(name(inbox).into()),
-                    update: None,
-                }
+        let (owner, key) = (name(barrier), name(&id.to_string()));
+        let is_row = statement!("barrier = ? AND id = ?", owner.clone(), key.clone());
+        let state = statement!("(SELECT state FROM synod_barrier WHERE ?)", is_row.clone());
+        let condition = match row.state {
+            StepState::Tried => {
+                let horizon = horizon_sql(sql, owner.clone().into());
+                statement!("? = '' AND ? <= ?", state, horizon, id.branch.gtid.began_at().0)
             }
-            Record::Barrier(barrier, id, row) => {
-                let (owner, key) = (name(barrier), name(&id.to_string()));
-                let is_row = statement!("barrier = ? AND id = ?", owner.clone(), key.clone());
-                let state = statement!("(SELECT state FROM synod_barrier WHERE ?)", is_row.clone());
-                let condition = match row.state {
-                    StepState::Tried => {
-                        let horizon = horizon_sql(sql, owner.clone().into());
-                        statement!("? = '' AND ? <= ?", state, horizon, id.branch.gtid.began_at().0)
-                    }
-                    StepState::Confirmed | StepState::Cancelled => statement!("? = 'tried'", state),
-                };
-                Self {
-                    insert: fill(statement!(
-                        "INSERT INTO synod_barrier (barrier, id, state, output) VALUES (?, ?, '', '')",
-                        owner.clone(),
-                        key
-                    )),
-                    update: Some(fill(statement!(
-                        "UPDATE synod_barrier SET state = ?, output = ?, try_digest = ?, end_digest = ? WHERE ?",
-                        name(state_name(row.state)),
-                        &row.output[..],
-                        &row.try_digest[..],
-                        &row.end_digest[..],
-                        is_row.clone()
-                    ))),
-                    is_row: fill(is_row),
-                    condition: fill(condition),
-                    owner: fill(owner.into()),
-                }
-            }
+            StepState::Confirmed | StepState::Cancelled => statement!("? = 'tried'", state),
+        };
+        Self {
+            insert: fill(statement!(
+                "INSERT INTO synod_barrier (barrier, id, state, output) VALUES (?, ?, '', '')",
+                owner,
+                key
+            )),
+            condition: fill(condition),
+            update: fill(statement!(
+                "UPDATE synod_barrier SET state = ?, output = ?, try_digest = ?, end_digest = ? WHERE ?",
+                name(state_name(row.state)),
+                &row.output[..],
+                &row.try_digest[..],
+                &row.end_digest[..],
+                is_row
+            )),
         }
     }
 }
@@ -186,24 +174,29 @@ impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
 where
     C::Options: Sync,
 {
-    /// See [`ScriptStore::find_applied`]. `is_applied` is the condition that a row counts.
+    /// See [`ScriptStore::find_applied`]. `select_rows` returns the index and the digest of each of the `count` messages
+    /// that has been applied, and `select_horizon` is the expression for the horizon.
     pub(in crate::stores) async fn find_applied(
         &self,
-        record: RecordSql,
-        is_applied: &str,
-    ) -> Result<(Option<u64>, UnixMillis), ResourceError> {
-        self.require_writes().await?;
-        let RecordSql { is_row, owner, .. } = record;
-        let horizon = horizon_sql(self.dialect().messages, statement!(owner)).sql;
-        let select = format!(
-            "SELECT count(*), coalesce(max(digest), 0), {horizon} FROM synod_inbox WHERE {is_row} AND {is_applied}"
-        );
-        let found = self.find_commit(&select, |found| found.integers().next() == Some(1));
-        let found = found.await?.into_arrays().next();
-        let [count, digest, horizon] = found
-            .ok_or(sqlx::Error::RowNotFound)?
-            .map(|value| value.integer());
-        Ok(((count == 1).then_some(digest), UnixMillis(horizon)))
+        count: usize,
+        select_rows: Statement,
+        select_horizon: Statement,
+    ) -> Result<AppliedMessages, ResourceError> {
+        let select = statement!("SELECT -1, ? UNION ALL ?", select_horizon, select_rows);
+        let found = self
+            .find_inbox_commit(select, |found| found.rows.len() > 1)
+            .await?;
+        let mut applied = AppliedMessages {
+            digests: vec![None; count],
+            horizon: UnixMillis(0),
+        };
+        for [index, value] in found.into_arrays() {
+            match usize::try_from(index.integer().cast_signed()) {
+                Ok(index) => applied.digests[index] = Some(value.integer()),
+                Err(_) => applied.horizon = UnixMillis(value.integer()),
+            }
+        }
+        Ok(applied)
     }
 
     /// Fails if the pool's last check found the server read-only, so that the application is given no work for it.

@@ -98,7 +98,7 @@ impl AgentSubject {
             .unwrap();
         let delivery = Delivery::new("test".to_owned(), run.id.to_string(), TOPIC.to_owned());
         let handling = async {
-            while request(&mut wire, &json!({ "op": "next" })).await.unwrap()["message"].is_null() {}
+            while request(&mut wire, &json!({ "op": "next" })).await.unwrap()["messages"].is_null() {}
             let worked = self.work(&mut wire, run).await;
             let result = worked.as_ref().copied().map_err(|error| error.to_string().into());
             end(&mut wire, worked).await.unwrap();

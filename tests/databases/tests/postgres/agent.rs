@@ -113,7 +113,7 @@ impl InProcessAgent {
 
 impl ScriptedScope {
     pub(super) async fn of_next_message(mut worker: Wire) -> Self {
-        while request(&mut worker, json!({ "op": "next" })).await["message"].is_null() {}
+        while request(&mut worker, json!({ "op": "next" })).await["messages"].is_null() {}
         Self::new(worker).await
     }
 

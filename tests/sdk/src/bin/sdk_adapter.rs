@@ -18,7 +18,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
 use serde_json::{Value, json};
 use synod_sdk_tests::sql::{Sql, join_script};
-use synod_sdk_tests::wire::Wire;
+use synod_sdk_tests::wire::{Wire, body};
 use tokio::sync::{Mutex, Notify, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -106,6 +106,24 @@ fn failure(message: &str) -> Value {
 
 fn insert_sql(id: &str) -> String {
     format!("INSERT INTO ledger VALUES ('{id}')")
+}
+
+/// Returns the statement for the operation `publish`.
+fn publish_sql(op: &Value, body: &str) -> String {
+    let routine = match var("DATABASE_A").unwrap().starts_with("postgres") {
+        true => "SELECT synod.publish",
+        false => "CALL synod_publish",
+    };
+    let (topic, key) = (op["topic"].as_str().unwrap_or("events"), text(&op["key"]));
+    let Some(count) = op["count"].as_u64() else {
+        return format!(
+            "{routine}('{topic}', '{}', '{key}', NULL, NULL)",
+            body.replace('\'', "''")
+        );
+    };
+    let body = base64::engine::general_purpose::STANDARD.encode(body);
+    let messages = (0..count).map(|_| json!({ "topic": topic, "key": key, "body": body }));
+    format!("{routine}_many('{}')", Value::from_iter(messages))
 }
 
 /// The right to one of a pool's connections.
@@ -210,6 +228,8 @@ struct Scope {
     hooks: Vec<String>,
     status: u16,
     is_rollback_only: bool,
+    /// Whether a successful `end` asks for the next job.
+    is_worker: bool,
     /// Set if the scope must fail even if its work succeeds.
     misuse: Option<Value>,
     ran_step: bool,
@@ -259,6 +279,7 @@ impl Scope {
             hooks: Vec::new(),
             status: 200,
             is_rollback_only: false,
+            is_worker: request["op"] == "subscribe",
             misuse: None,
             ran_step: false,
         };
@@ -405,15 +426,7 @@ impl Scope {
         } else if let Some(id) = is("orm") {
             self.enlist(database).await?.unflushed.push(insert_sql(text(id)));
         } else if let Some(ops) = is("publish") {
-            let routine = match var("DATABASE_A").unwrap().starts_with("postgres") {
-                true => "SELECT synod.publish",
-                false => "CALL synod_publish",
-            };
-            let body = ops.to_string().replace('\'', "''");
-            let statement = format!(
-                "{routine}('events', '{body}', '{}', NULL, NULL)",
-                text(&op["key"])
-            );
+            let statement = publish_sql(op, &ops.to_string());
             self.execute(database, text(&op["on"]), &statement).await?;
         } else if let Some(statement) = is("local") {
             self.run_in_savepoint(text(statement), text(&op["end"])).await?;
@@ -599,8 +612,13 @@ impl Scope {
     async fn send_end(&mut self, error: Option<Value>) -> Result<Value> {
         release(&mut self.branches).await;
         let reports = std::mem::take(&mut self.reports);
-        let request =
-            json!({ "op": "end", "error": error, "branches": reports, "hooks": !self.hooks.is_empty() });
+        let request = json!({
+            "op": "end",
+            "error": error,
+            "branches": reports,
+            "hooks": !self.hooks.is_empty(),
+            "next": self.is_worker && error.is_none(),
+        });
         match (self.request(&request).await, error) {
             (Err(lost), Some(earlier)) if lost["is_lost"] == true && !earlier["error"].is_null() => {
                 Err(earlier)
@@ -887,21 +905,13 @@ async fn barrier(body: &Value) -> Result<Value> {
 }
 
 async fn work_on(kind: &str, name: &str, timeout_ms: u64) -> Result<()> {
-    let mut scope =
-        Scope::open(&json!({ "op": "subscribe", "database": "a", kind: name, "timeout_ms": timeout_ms }))
-            .await?;
+    let subscribe = json!({ "op": "subscribe", "database": "a", kind: name, "timeout_ms": timeout_ms, "batch": name == "batches" });
+    let mut scope = Scope::open(&subscribe).await?;
     loop {
-        let job = scope.request(&json!({ "op": "next" })).await?;
-        let handled = if let Some(message) = job.get("message") {
-            let body = base64::engine::general_purpose::STANDARD
-                .decode(text(&message["body"]))
-                .unwrap();
-            scope
-                .work(
-                    &serde_json::from_slice(&body).unwrap(),
-                    message["attempt"].as_u64().unwrap(),
-                )
-                .await
+        let job = scope.opening.clone();
+        scope.opened_at = Instant::now();
+        let handled = if let Some(messages) = job["messages"].as_array() {
+            handle_messages(&mut scope, messages).await
         } else if let Some(step) = job.get("step") {
             note(
                 text(&step["phase"]),
@@ -909,10 +919,24 @@ async fn work_on(kind: &str, name: &str, timeout_ms: u64) -> Result<()> {
             )
             .await
         } else {
+            scope.opening = scope.request(&json!({ "op": "next" })).await?;
             continue;
         };
-        scope.end(handled).await?;
+        scope.opening = scope.end(handled).await?;
     }
+}
+
+async fn handle_messages(scope: &mut Scope, messages: &[Value]) -> Result<()> {
+    let handled_count = if has_defect("drops-end-of-batch") {
+        1
+    } else {
+        messages.len()
+    };
+    for message in &messages[..handled_count] {
+        let ops = serde_json::from_slice(&body(message)).unwrap();
+        scope.work(&ops, message["attempt"].as_u64().unwrap()).await?;
+    }
+    Ok(())
 }
 
 /// Runs a statement outside any scope, on the connection of an earlier one if that has leaked.
@@ -930,7 +954,12 @@ async fn run_outside(body: &Value, needs_leak: bool) -> Result<Value> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    for (kind, name, timeout_ms) in [("topic", "events", 21_000), ("step", "payment", 22_000)].repeat(2) {
+    let subjects = [
+        ("topic", "events", 21_000),
+        ("topic", "batches", 21_000),
+        ("step", "payment", 22_000),
+    ];
+    for (kind, name, timeout_ms) in subjects.repeat(2) {
         tokio::spawn(async move {
             while work_on(kind, name, timeout_ms).await.is_err() {
                 sleep(Duration::from_millis(100)).await;
