@@ -6,7 +6,7 @@ import contextvars
 import urllib.request
 
 import httpx
-from common import JOINING_ROUTES, PEER, POOL_SIZE, URLS, Undo, failure, insert, options, reset, sqlalchemy_url
+from common import JOINING_ROUTES, PEER, POOL_SIZE, URLS, Undo, copies, failure, insert, options, reset, sqlalchemy_url
 from fastapi import FastAPI, Request, Response
 from stack import LIBRARY
 
@@ -41,7 +41,7 @@ if LIBRARY == "psycopg":
     def begin_local(handle):
         return handle.transaction()
 
-    publish, text = synod.psycopg.async_publish, str
+    publish, publish_many, text = synod.psycopg.async_publish, synod.psycopg.async_publish_many, str
 else:
     from sqlalchemy import event, text
     from sqlalchemy.ext.asyncio import create_async_engine
@@ -74,7 +74,7 @@ else:
     def begin_local(handle):
         return handle.begin()
 
-    publish = synod.sqlalchemy.async_publish
+    publish, publish_many = synod.sqlalchemy.async_publish, synod.sqlalchemy.async_publish_many
 
 
 async def execute(handle, sql):
@@ -108,6 +108,13 @@ async def consume(message):
     await work(message.json(), attempt=message.attempt)
 
 
+@client.batch_consumer("batches", database="a", timeout=21)
+async def consume_batch(messages):
+    await enlist("a")
+    for message in messages:
+        await work(message.json(), attempt=message.attempt)
+
+
 async def work(ops, attempt=0):
     for op in ops:
         try:
@@ -125,9 +132,9 @@ async def perform(op, attempt):
         case {"sql": sql, "on": "outside"}:
             with synod.outside():
                 await execute_on_pool(sql, op["database"])
-        case {"publish": ops, "on": "pool"}:
+        case {"publish": _, "on": "pool"}:
             async with borrow(op["database"]) as conn:
-                await publish(conn, "events", ops, key=op["key"])
+                await publish_on(conn, op)
         case {"independent": key}:
             await synod.AsyncTransaction.current().independent_by(key)
         case {"rollback_only": _}:
@@ -158,6 +165,13 @@ async def perform(op, attempt):
             raise RuntimeError("the work failed")
 
 
+async def publish_on(handle, op):
+    if "count" in op:
+        await publish_many(handle, copies(op))
+    else:
+        await publish(handle, op.get("topic", "events"), op["publish"], key=op["key"])
+
+
 async def perform_enlisted(handle, op):
     match op:
         case {"sql": sql}:
@@ -168,8 +182,8 @@ async def perform_enlisted(handle, op):
             handle.add(Entry(id=id))
         case {"native": action}:
             await getattr(handle, action)()
-        case {"publish": ops, "key": key}:
-            await publish(handle, "events", ops, key=key)
+        case {"publish": _}:
+            await publish_on(handle, op)
         case {"hook": name}:
             event.listen(handle.sync_session, "after_commit", lambda _: await_only(run_hook(name)))
 

@@ -18,6 +18,7 @@ from common import (
     URLS,
     Entry,
     Undo,
+    copies,
     failure,
     insert,
     options,
@@ -72,7 +73,7 @@ if LIBRARY == "psycopg":
     def on_commit(name, hook):
         synod.Transaction.current().after_commit(hook)
 
-    publish = synod.psycopg.publish
+    publish, publish_many = synod.psycopg.publish, synod.psycopg.publish_many
 
 elif LIBRARY == "django":
     from urllib.parse import urlsplit
@@ -144,6 +145,9 @@ elif LIBRARY == "django":
     def publish(handle, *args, **kwargs):
         synod.django.publish(*args, using=handle.using, **kwargs)
 
+    def publish_many(handle, messages):
+        synod.django.publish_many(messages, using=handle.using)
+
     def on_commit(name, hook):
         transaction.on_commit(hook, aliases[name])
 
@@ -195,7 +199,7 @@ else:
     def on_commit(name, hook):
         event.listen(enlist(name), "after_commit", lambda _: hook())
 
-    publish = synod.sqlalchemy.publish
+    publish, publish_many = synod.sqlalchemy.publish, synod.sqlalchemy.publish_many
 
 if HTTP_CLIENT == "httpx":
     http = httpx.Client(transport=synod.httpx.Transport(), timeout=30, follow_redirects=True)
@@ -228,6 +232,14 @@ def consume(message):
         work(message.json(), attempt=message.attempt)
 
 
+@client.batch_consumer("batches", database="a", timeout=21)
+def consume_batch(messages):
+    with handler_context():
+        enlist("a")
+        for message in messages:
+            work(message.json(), attempt=message.attempt)
+
+
 def work(ops, attempt=0):
     for op in ops:
         try:
@@ -245,9 +257,9 @@ def perform(op, attempt):
         case {"sql": sql, "on": "outside"}:
             with synod.outside():
                 execute_on_pool(sql, op["database"])
-        case {"publish": ops, "on": "pool"}:
+        case {"publish": _, "on": "pool"}:
             with borrow(op["database"]) as conn:
-                publish(conn, "events", ops, key=op["key"])
+                publish_on(conn, op)
         case {"independent": key}:
             synod.Transaction.current().independent_by(key)
         case {"rollback_only": _}:
@@ -279,6 +291,13 @@ def perform(op, attempt):
             raise RuntimeError("the work failed")
 
 
+def publish_on(handle, op):
+    if "count" in op:
+        publish_many(handle, copies(op))
+    else:
+        publish(handle, op.get("topic", "events"), op["publish"], key=op["key"])
+
+
 def perform_enlisted(handle, op):
     match op:
         case {"sql": sql}:
@@ -287,8 +306,8 @@ def perform_enlisted(handle, op):
             save(handle, id)
         case {"native": action}:
             getattr(handle, action)()
-        case {"publish": ops, "key": key}:
-            publish(handle, "events", ops, key=key)
+        case {"publish": _}:
+            publish_on(handle, op)
 
 
 def execute_on_pool(sql, name="a"):

@@ -50,6 +50,11 @@ def options(body: dict[str, Any]) -> dict[str, Any]:
     return chosen
 
 
+def copies(op: dict[str, Any]) -> list[synod.OutgoingMessage]:
+    """Return the messages of an operation `publish` that has a `count`."""
+    return [synod.OutgoingMessage(op.get("topic", "events"), op["publish"], key=op["key"])] * int(op["count"])
+
+
 def insert(id: str) -> str:
     return f"INSERT INTO ledger VALUES ('{id}')"
 

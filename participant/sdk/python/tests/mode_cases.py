@@ -226,6 +226,27 @@ class Cases:
             level.run_handlers(client, until=lambda: 2 in store.balances())
         assert store.balances() == [100, 1, 2]
 
+    def test_only_committed_batches_are_consumed(self, level, client, store):
+        topic = unique("opened")
+        client.batch_consumer(topic)(lambda messages: [store.open_account(message.json()) for message in messages])
+
+        def publish(*bodies):
+            store.publish_many(synod.OutgoingMessage(topic, body, key="one") for body in bodies)
+
+        with client.workers():
+            with contextlib.suppress(Abort), client.transaction():
+                publish(-1, -2)
+                raise Abort
+            with client.transaction():
+                with contextlib.suppress(Abort), store.savepoint():
+                    publish(-3, -4)
+                    raise Abort
+                with pytest.raises(TypeError, match="cannot encode"):
+                    publish(-5, object())
+                publish(1, 2)
+            level.run_handlers(client, until=lambda: 2 in store.balances())
+        assert store.balances() == [100, 1, 2]
+
     def test_steps_are_confirmed_or_cancelled_in_reverse(self, level, client, store):
         finished = []
         step = client.step(unique("pay"))(lambda _, amount: amount * 10)

@@ -641,6 +641,9 @@ class DjangoStore:
     def publish(self, topic, body):
         synod.django.publish(topic, body, key="one")
 
+    def publish_many(self, messages):
+        synod.django.publish_many(messages)
+
     def savepoint(self):
         return transaction.atomic()
 

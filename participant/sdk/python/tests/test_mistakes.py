@@ -19,7 +19,7 @@ from support import DEBIT, OPEN_ACCOUNT, UNENLISTED, WITHHOLD, Abort, conflict, 
 import synod.flask
 import synod.httpx
 import synod.sqlalchemy
-from synod.psycopg import async_enlist, enlist, publish, register
+from synod.psycopg import async_enlist, enlist, publish, publish_many, register
 
 
 @pytest.fixture
@@ -373,3 +373,17 @@ def test_message_has_a_delay_and_headers(client, pool):
             publish(conn, "orders.expired", {"id": "A1"}, deliver_at=due, headers={"tenant": "acme"})
         assert received.get(timeout=60) == ({"id": "A1"}, "acme")
         assert datetime.now(UTC) >= due
+
+
+def test_many_messages_are_published_and_consumed_at_once(client, pool, balances):
+    @client.batch_consumer("accounts.opened")
+    def open_accounts(messages: list[synod.Message]) -> None:
+        amounts = [message.json()["amount"] for message in messages]
+        enlist(pool).execute("INSERT INTO accounts (balance) SELECT unnest(%s::int[])", [amounts])
+
+    with client.workers():
+        with pool.connection() as conn, conn.transaction():
+            messages = [synod.OutgoingMessage("accounts.opened", {"amount": n}, key="acme") for n in (10, 20, 30)]
+            publish_many(conn, messages)
+        wait_until(lambda: len(balances()) >= 4)
+    assert balances() == [100, 10, 20, 30]

@@ -10,9 +10,11 @@ import fastapi
 import flask
 import flask_sqlalchemy
 import mode_cases
+import opentelemetry.propagate  # noqa: F401
 import psycopg
 import pytest
 from fastapi.testclient import TestClient
+from opentelemetry import trace
 from sqlalchemy import StaticPool, create_engine, event, select, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -23,7 +25,7 @@ import synod.fastapi
 import synod.flask
 import synod.flask_sqlalchemy
 import synod.psycopg
-from synod.sqlalchemy import async_enlist, async_publish, enlist, publish, register
+from synod.sqlalchemy import async_enlist, async_publish, enlist, publish, publish_many, register
 from synod.testing import TestMode, dev_agent
 
 BALANCES = select(Account.balance).order_by(Account.id)
@@ -78,6 +80,9 @@ class PsycopgStore:
     def publish(self, topic, body):
         synod.psycopg.publish(synod.psycopg.enlist(self._pool), topic, body, key="one")
 
+    def publish_many(self, messages):
+        synod.psycopg.publish_many(synod.psycopg.enlist(self._pool), messages)
+
     def savepoint(self):
         return synod.psycopg.enlist(self._pool).transaction()
 
@@ -128,6 +133,9 @@ class SqlAlchemyStore:
 
     def publish(self, topic, body):
         publish(enlist(self._engine), topic, body, key="one")
+
+    def publish_many(self, messages):
+        publish_many(enlist(self._engine), messages)
 
     def savepoint(self):
         return enlist(self._engine).begin_nested()
@@ -537,3 +545,42 @@ def test_flask_sqlalchemy_rejects_the_applications_own_transaction(mode):
         db.session.execute(text("SELECT 1"))
         with pytest.raises(synod.UsageError, match="began a transaction before the scope"):
             app.test_client().post("/begin_nested")
+
+
+def test_batch_is_consumed_in_one_local_transaction(mode, sqlite):
+    client = synod.Client()
+    client.consumer("singles")(print)
+
+    @client.batch_consumer("batches")
+    def consume(messages):
+        for message in messages:
+            enlist(sqlite).add(Account(id=message.json(), balance=message.json()))
+            enlist(sqlite).flush()
+
+    def batch(topic, *bodies):
+        return [synod.OutgoingMessage(topic, body) for body in bodies]
+
+    mode.consume_batch(client, batch("batches", 2, 3))
+    with pytest.raises(IntegrityError):
+        mode.consume_batch(client, batch("batches", 4, 2))
+    assert balances_of(sqlite) == [100, 2, 3]
+    with pytest.raises(synod.UsageError, match="exactly one topic"):
+        mode.consume_batch(client, [])
+    with pytest.raises(synod.UsageError, match="one message at a time"):
+        mode.consume_batch(client, batch("singles", 1, 2))
+
+
+def test_batch_continues_only_a_trace_that_all_of_its_messages_share(mode, sqlite):
+    client, trace_ids = synod.Client(), []
+
+    @client.batch_consumer("traced")
+    def consume(messages):
+        enlist(sqlite)
+        trace_ids.append(trace.get_current_span().get_span_context().trace_id)
+
+    def message(trace_id):
+        return synod.OutgoingMessage("traced", "", headers={"traceparent": f"00-{trace_id:032x}-{1:016x}-01"})
+
+    mode.consume_batch(client, [message(7), message(7)])
+    mode.consume_batch(client, [message(7), message(8)])
+    assert trace_ids == [7, trace.INVALID_TRACE_ID]

@@ -19,6 +19,7 @@ from ._errors import (
     UsageError,
 )
 from ._outcome import Outcome
+from ._publish import OutgoingMessage
 from ._steps import AsyncStep, Step, StepContext
 from ._transaction import AsyncCall, AsyncTransaction, Call, Transaction
 from ._versions import allow_untested_versions
@@ -37,6 +38,7 @@ __all__ = [
     "InDoubtError",
     "Message",
     "Outcome",
+    "OutgoingMessage",
     "OverlapError",
     "PermanentError",
     "RetryableError",

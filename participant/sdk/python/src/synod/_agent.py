@@ -1,6 +1,7 @@
 """Connections to the agent. `participant/sdk/protocol.md` specifies what they carry."""
 
 import hmac
+import io
 import json
 import os
 import secrets
@@ -14,7 +15,7 @@ from ._errors import RetryableError, UsageError, from_reply, in_doubt_from_reply
 from ._io import Endpoint, Runtime, Stream
 from ._stand_in import stand_in
 
-VERSION = 4
+VERSION = 5
 DEFAULT_ADDRESS = "unix:///run/synod/agent.sock"
 
 # For connecting, and for a request that the agent answers from memory.
@@ -37,9 +38,11 @@ class Channel:
         self.stream = stream
         self._seq = 0
         self._is_lost = False
+        self._is_polling = False
+        self._may_poll = True
 
     async def exchange(self, op: str, timeout: float, /, **fields: Any) -> Reply:
-        """Return the reply, even if it is an error."""
+        """Return the reply, even if it is an error. Each of its `messages` has its `body`."""
         # A closed stream may still have lines in its buffer.
         if self._is_lost:
             raise AgentLostError("lost the connection to the agent in an earlier request")
@@ -47,11 +50,19 @@ class Channel:
         try:
             self._seq += 1
             self.stream.send(request, timeout)
-            return self._parse_reply(op, await self.stream.receive(timeout))
+            self._is_polling = op == "next" or "next" in fields
+            if self._is_polling and not self._may_poll:
+                raise ConnectionAbortedError("the worker is stopping")
+            line = await self.stream.receive(timeout)
+            self._is_polling = False
+            reply = self._parse_reply(op, line)
+            if messages := reply.get("messages"):
+                await self._receive_bodies(messages, timeout)
+            return reply
         except BaseException as error:
             self._is_lost = True
             self.stream.close()
-            if isinstance(error, OSError | ValueError):
+            if isinstance(error, OSError | EOFError | ValueError):
                 raise AgentLostError(f"lost the connection to the agent: {error!r}") from error
             raise
 
@@ -63,8 +74,20 @@ class Channel:
             raise from_reply(reply)
         return reply
 
+    def stop_polling(self) -> None:
+        """Interrupt the current or the next wait for a job. An `end` that asks for that job is still sent."""
+        self._may_poll = False
+        if self._is_polling:
+            self.stream.close()
+
     async def after_prepare(self) -> None:
         """Called when a scope's end scripts have run. The test mode has none, and commits a local transaction here."""
+
+    async def _receive_bodies(self, messages: list[Reply], timeout: float) -> None:
+        size = sum(message["body_bytes"] for message in messages)
+        bodies = io.BytesIO(await self.stream.receive_exactly(size, timeout))
+        for message in messages:
+            message["body"] = bodies.read(message["body_bytes"])
 
     def _parse_reply(self, op: str, line: bytes) -> Reply:
         if not line:
@@ -88,11 +111,15 @@ class Agent:
 
     def __init__(self, runtime: Runtime, address: str | None, tls: ssl.SSLContext | None) -> None:
         self.runtime = runtime
-        self._address, self._tls = address, tls
+        self._address, self.tls = address, tls
         self._loaded_tls: ssl.SSLContext | None = None
         self._idle: deque[Channel] = deque()
         # Selects the address to try first.
         self._failure_count = 0
+
+    @property
+    def address(self) -> str:
+        return self._address or os.environ.get("SYNOD_AGENT") or DEFAULT_ADDRESS
 
     async def open(self, op: str, timeout: float, /, **fields: Any) -> tuple[Channel, Reply]:
         """Send a request that is safe to repeat, and return its channel for the rest of the scope."""
@@ -135,7 +162,7 @@ class Agent:
         return channel
 
     async def _connect(self) -> Channel:
-        urls = (self._address or os.environ.get("SYNOD_AGENT") or DEFAULT_ADDRESS).split(",")
+        urls = self.address.split(",")
         first, problems = self._failure_count, []
         for number in range(first, first + len(urls)):
             endpoint = self._parse(urls[number % len(urls)].strip())
@@ -163,7 +190,7 @@ class Agent:
         if parts.scheme == "tcp" and parts.username and parts.port:
             return Endpoint(host=parts.hostname, port=parts.port, token=unquote(parts.username))
         if parts.scheme == "tls" and parts.port:
-            return Endpoint(host=parts.hostname, port=parts.port, tls=self._tls or self._reload_tls())
+            return Endpoint(host=parts.hostname, port=parts.port, tls=self.tls or self._reload_tls())
         raise UsageError("the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT or tls://HOST:PORT")
 
     def _reload_tls(self) -> ssl.SSLContext:

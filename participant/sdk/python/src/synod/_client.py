@@ -1,5 +1,6 @@
 import asyncio
 import contextlib
+import functools
 import inspect
 import ssl
 import threading
@@ -11,6 +12,7 @@ from ._agent import TIMEOUT, Agent
 from ._blocks import block_only
 from ._context import in_scope
 from ._errors import UsageError
+from ._hints import add_client
 from ._incoming import JoinOptions, Mode, join
 from ._initiator import Initiator, resolve
 from ._io import Asyncio, Blocking, Runtime, invoke, invoke_async, run
@@ -18,12 +20,13 @@ from ._marks import ViewMark, Work, decorate
 from ._responses import ErrorResponse, check_result
 from ._steps import AsyncStep, Invoke, Phase, Step, StepContext, guard
 from ._transaction import AsyncTransaction, Transaction
-from ._workers import Message, Subscription, Worker, decode_message
+from ._workers import Message, Subscription, Worker
 
 P = ParamSpec("P")
 T = TypeVar("T")
 Input = TypeVar("Input")
 Consumer = TypeVar("Consumer", bound=Callable[[Message], object])
+BatchConsumer = TypeVar("BatchConsumer", bound=Callable[[list[Message]], object])
 
 Async = Coroutine[Any, Any, T]
 
@@ -34,6 +37,7 @@ class _BaseClient:
         self._invoke = invoke
         self._is_async = isinstance(runtime, Asyncio)
         self._subscriptions: list[Subscription] = []
+        add_client(self._agent)
 
     def consumer(
         self, topic: str, *, database: str | None = None, concurrency: int = 4, timeout: float | None = None
@@ -48,12 +52,25 @@ class _BaseClient:
         """
 
         def register(handler: Consumer) -> Consumer:
-            self._subscribe(
-                {"topic": topic, "database": database},
-                lambda message: self._invoke(handler, decode_message(message)),
-                concurrency,
-                timeout,
-            )
+            fields = {"topic": topic, "database": database}
+            self._subscribe(fields, lambda messages: self._invoke(handler, messages[0]), concurrency, timeout)
+            return handler
+
+        return register
+
+    def batch_consumer(
+        self, topic: str, *, database: str | None = None, concurrency: int = 4, timeout: float | None = None
+    ) -> Callable[[BatchConsumer], BatchConsumer]:
+        """Like `consumer`, for a handler that applies a list of messages in one local transaction.
+
+        The list has 1 to 256 messages, without duplicates and in order per key. If the handler raises, or takes over
+        1 s for several messages, it is rolled back, and each message is handled again in a list of its own. Only a
+        message that fails alone spends an attempt, and `timeout` applies to such a list.
+        """
+
+        def register(handler: BatchConsumer) -> BatchConsumer:
+            fields = {"topic": topic, "database": database}
+            self._subscribe(fields, functools.partial(self._invoke, handler), concurrency, timeout, is_batch=True)
             return handler
 
         return register
@@ -111,11 +128,17 @@ class _BaseClient:
         return decorate(view, ViewMark(joins=True, is_async=self._is_async, run=run_as_callee))
 
     def _subscribe(
-        self, fields: dict[str, str | None], handle: Invoke, concurrency: int, timeout: float | None
+        self,
+        fields: dict[str, str | None],
+        handle: Invoke,
+        concurrency: int,
+        timeout: float | None,
+        *,
+        is_batch: bool = False,
     ) -> None:
         if any(known.fields == fields for known in self._subscriptions):
             raise UsageError(f"{fields} has a handler already")
-        self._subscriptions.append(Subscription(fields, handle, concurrency, timeout))
+        self._subscriptions.append(Subscription(fields, handle, concurrency, timeout, is_batch))
 
     def _new_workers(self) -> list[Worker]:
         return [

@@ -12,6 +12,7 @@ import inspect
 import os
 import socket
 import ssl
+import sys
 import threading
 import time
 import weakref
@@ -25,9 +26,6 @@ from ._errors import UsageError
 
 T = TypeVar("T")
 Action = Callable[[], Coroutine[Any, Any, None]]
-
-# A message of 512 KiB as base64, or a script with it in hexadecimal.
-MAX_LINE_BYTES = 4 << 20
 
 # After this long, the agent terminates the connection that is rolling back.
 CLEANUP_WAIT = 0.5
@@ -47,6 +45,9 @@ class Stream(Protocol):
 
     async def receive(self, timeout: float) -> bytes:
         """Return the next line, or what was read before the end of the stream."""
+
+    async def receive_exactly(self, size: int, timeout: float) -> bytes:
+        """Return the next `size` bytes, or raise `EOFError`."""
 
     def is_usable(self) -> bool: ...
 
@@ -163,12 +164,13 @@ class Asyncio:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     async def connect(self, endpoint: Endpoint, timeout: float) -> Stream:
+        # The default limit would reject a line of more than 64 KiB.
         async with asyncio.timeout(timeout):
             if endpoint.path:
-                streams = await asyncio.open_unix_connection(endpoint.path, limit=MAX_LINE_BYTES)
+                streams = await asyncio.open_unix_connection(endpoint.path, limit=sys.maxsize)
             else:
                 streams = await asyncio.open_connection(
-                    endpoint.host, endpoint.port, ssl=endpoint.tls, limit=MAX_LINE_BYTES
+                    endpoint.host, endpoint.port, ssl=endpoint.tls, limit=sys.maxsize
                 )
         return _AsyncioStream(*streams)
 
@@ -253,13 +255,30 @@ class _SocketStream:
 
     async def receive(self, timeout: float) -> bytes:
         self._socket.settimeout(timeout)
-        received = self._received
-        while b"\n" not in received and len(received) < MAX_LINE_BYTES:
-            if not (chunk := self._socket.recv(1 << 16)):
-                break
-            received += chunk
-        line, newline, self._received = received.partition(b"\n")
-        return bytes(line + newline)
+        searched = 0
+        while (newline := self._received.find(b"\n", searched)) < 0:
+            searched = len(self._received)
+            if not self._read():
+                return self._take(searched)
+        return self._take(newline + 1)
+
+    async def receive_exactly(self, size: int, timeout: float) -> bytes:
+        self._socket.settimeout(timeout)
+        while len(self._received) < size:
+            if not self._read():
+                raise EOFError("the agent closed the connection")
+        return self._take(size)
+
+    def _read(self) -> bool:
+        """Add to the buffer. Return false at the end of the stream."""
+        chunk = self._socket.recv(1 << 16)
+        self._received += chunk
+        return bool(chunk)
+
+    def _take(self, size: int) -> bytes:
+        taken = bytes(self._received[:size])
+        del self._received[:size]
+        return taken
 
     def is_usable(self) -> bool:
         return self._socket.fileno() >= 0
@@ -284,6 +303,10 @@ class _AsyncioStream:
     async def receive(self, timeout: float) -> bytes:
         async with asyncio.timeout(timeout):
             return await self._reader.readline()
+
+    async def receive_exactly(self, size: int, timeout: float) -> bytes:
+        async with asyncio.timeout(timeout):
+            return await self._reader.readexactly(size)
 
     def is_usable(self) -> bool:
         is_own = self._loop is asyncio.get_running_loop() and self._pid == os.getpid()

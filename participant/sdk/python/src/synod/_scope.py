@@ -21,7 +21,7 @@ from ._slots import Slot, Slots
 
 # After the deadline, the agent may still wait 15 s for an outcome.
 END_GRACE = 20.0
-# How long the scripts in the reply to `begin` or `join` can be used, since their timeouts are relative.
+# How long the scripts in the reply that opens a scope can be used, since their timeouts are relative.
 OFFER_LIFETIME = 1.0
 
 Kind = Literal["initiator", "callee", "consumer", "step", "barrier"]
@@ -67,7 +67,7 @@ class Scope:
         self._opened_at = time.monotonic()
         self._deadline: float = self._opened_at + opening["timeout_ms"] / 1000
         self._owns_channel = True
-        self._offers: dict[str, Reply | None] = opening.get("branches", {})
+        self._offers: dict[str, Reply | None] = opening.get("branches") or {}
         # The databases in which a branch would overlap with an earlier one.
         self._rejected: list[str] = opening.get("rejected") or []
         self._key: str | None = None
@@ -408,13 +408,15 @@ class Scope:
                 failure_count += 1
         return failure_count
 
-    async def end(self, error: BaseException | None = None) -> Reply:
-        """Report the result to the agent, and return its reply, which may be an error."""
+    async def end(self, error: BaseException | None = None, *, asks_for_job: bool = False) -> Reply:
+        """Report the result to the agent, and return its reply, which may be an error or a worker's next job."""
         self.is_open = False
         timeout = self.remaining + END_GRACE if error is None else TIMEOUT * 2
         fields: dict[str, Any] = {"error": None if error is None else self._enlist_failure or describe(error)}
-        if self.kind in ("initiator", "callee"):
+        if self.kind in ("initiator", "callee", "consumer"):
             fields["branches"] = self._branch_reports
+        if asks_for_job:
+            fields["next"] = True
         if self.kind == "callee" and self.hooks and error is None:
             fields["hooks"] = True
         try:

@@ -177,6 +177,9 @@ class MemoryChannel(Channel):
     async def receive(self, timeout: float) -> bytes:
         raise NotImplementedError
 
+    async def receive_exactly(self, size: int, timeout: float) -> bytes:
+        raise NotImplementedError
+
     def is_usable(self) -> bool:
         return False
 

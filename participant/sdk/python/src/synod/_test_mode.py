@@ -1,19 +1,17 @@
 """The first level of testing, which needs no agent. Only `synod.testing` imports this."""
 
-import base64
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterable
 from typing import Any, ClassVar, Self, Unpack, cast, overload
 
-from ._agent import Reply, to_milliseconds
+from ._agent import to_milliseconds
 from ._client import AsyncClient, Client
 from ._database import registered_databases
 from ._errors import UsageError, from_reply
 from ._io import run
-from ._publish import PublishOptions
-from ._scope import Scope
+from ._publish import OutgoingMessage, PublishOptions, options_of
 from ._stand_in import stand_in, stand_ins
 from ._test_agent import MemoryAgent, new_message
-from ._workers import Message, Subscription, run_job
+from ._workers import Job, Message, Subscription, run_job
 
 Pending = Coroutine[Any, Any, None]
 
@@ -86,13 +84,35 @@ class TestMode:
     ) -> Pending | None:
         """Run a client's consumer once, with one of the `published` messages or with the arguments of `publish`.
 
-        The consumer's exception is raised here, after its rollback. With an `AsyncClient`, await the result.
+        A batch consumer gets a list of one. The consumer's exception is raised here, after its rollback. With an
+        `AsyncClient`, await the result.
         """
         self._check_on()
         message = topic if isinstance(topic, Message) else new_message(topic, body, options)
-        encoded = {name: base64.b64encode(getattr(message, name)).decode() for name in ("key", "body")}
-        job = {**vars(message), **encoded, "time_ms": message.time and round(message.time.timestamp() * 1000)}
-        return _complete(client, self._run(client, _subscription(client, "topic", message.topic), job))
+        return _complete(client, self._run(client, _subscription(client, "topic", message.topic), [message]))
+
+    @overload
+    def consume_batch(self, client: Client, messages: Iterable[Message | OutgoingMessage]) -> None: ...
+
+    @overload
+    def consume_batch(self, client: AsyncClient, messages: Iterable[Message | OutgoingMessage]) -> Pending: ...
+
+    def consume_batch(
+        self, client: Client | AsyncClient, messages: Iterable[Message | OutgoingMessage]
+    ) -> Pending | None:
+        """Like `consume`, for a batch consumer and several messages of its topic. A batch that fails is not split."""
+        self._check_on()
+        batch = [
+            one if isinstance(one, Message) else new_message(one.topic, one.body, options_of(one, {}))
+            for one in messages
+        ]
+        topics = sorted({message.topic for message in batch})
+        if len(topics) != 1:
+            raise UsageError(f"a batch needs messages of exactly one topic, but has the topics {topics}")
+        subscription = _subscription(client, "topic", topics[0])
+        if not subscription.is_batch:
+            raise UsageError(f"the consumer of {topics[0]!r} takes one message at a time; use `consume`")
+        return _complete(client, self._run(client, subscription, batch))
 
     @overload
     def finish_steps(self, client: Client) -> None: ...
@@ -129,12 +149,10 @@ class TestMode:
         if stand_in() is not self._memory:
             raise UsageError("this TestMode is not on, or another one has started inside it; use the innermost one")
 
-    async def _run(self, client: Client | AsyncClient, subscription: Subscription, job: Reply) -> None:
+    async def _run(self, client: Client | AsyncClient, subscription: Subscription, job: Job) -> None:
         channel = self._memory._connect(client._agent)
         opening = channel.open({"job": job}, to_milliseconds(subscription.timeout))
-        is_step = "step" in subscription.fields
-        database = subscription.fields["database"]
-        scope = Scope(client._agent, channel, "step" if is_step else "consumer", opening, handler_database=database)
+        scope = subscription.open_scope(client._agent, channel, opening)
         try:
             await run_job(scope, subscription, job)
         except BaseException as error:

@@ -1,8 +1,8 @@
 """The interfaces for adding a library. The built-in integrations import only public modules.
 
 - **A database library** creates a `Database` for each registered pool, and implements `Branch`. See `synod.psycopg`.
-  `synod.libpq` runs the scripts on psycopg, and `synod.mysql` on the MySQL drivers. For the test mode, it uses
-  `stand_in`.
+  `synod.libpq` runs the scripts on psycopg, and `synod.mysql` on the MySQL drivers. It publishes a `Publication`.
+  For the test mode, it uses `stand_in`.
 - **A server framework** creates an `IncomingRequest` for each request, and finds out with `mark_of` whether its view
   joins. See `synod.wsgi`, and `synod.flask` for `check_views` and `add_status_reader`.
 - **An HTTP or RPC client** wraps a request in `synod.Transaction.call` if it is `in_transaction`. See `synod.requests`.
@@ -18,7 +18,7 @@ from ._incoming import CONTEXT_HEADER, REQUEST_HEADERS, IncomingRequest, RouteLi
 from ._io import run as run_blocking
 from ._marks import ViewMark, check_views, mark_of
 from ._patching import wrap_method
-from ._publish import PublishOptions, publish_statement
+from ._publish import Publication, PublishManyOptions, PublishOptions, publish_statement
 from ._responses import add_status_reader
 from ._stand_in import StandIn, stand_in
 from ._versions import require_interfaces, require_tested_version, require_version
@@ -31,6 +31,8 @@ __all__ = [
     "EngineName",
     "Hook",
     "IncomingRequest",
+    "Publication",
+    "PublishManyOptions",
     "PublishOptions",
     "RouteList",
     "StandIn",

@@ -5,28 +5,29 @@ import functools
 import inspect
 import itertools
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import Any, Literal, Self, Unpack, cast
 
 from psycopg import AsyncConnection, Connection, Error
 from psycopg.pq import TransactionStatus
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
 
-from . import UsageError, in_scope, libpq
+from . import OutgoingMessage, UsageError, in_scope, libpq
 from .integration import (
     Branch,
     Database,
     Hook,
+    Publication,
+    PublishManyOptions,
     PublishOptions,
     StandIn,
-    publish_statement,
     reject_in_scope,
     run_blocking,
     stand_in,
     wrap_method,
 )
 
-__all__ = ["async_enlist", "async_publish", "enlist", "publish", "register"]
+__all__ = ["async_enlist", "async_publish", "async_publish_many", "enlist", "publish", "publish_many", "register"]
 
 
 def register(pool: ConnectionPool[Any] | AsyncConnectionPool[Any], *, database: str | None = None) -> None:
@@ -59,27 +60,45 @@ async def async_enlist(pool: AsyncConnectionPool[Any]) -> AsyncConnection[Any]:
 
 def publish(conn: Connection[Any], topic: str, body: object, **options: Unpack[PublishOptions]) -> None:
     """Publish a message if the connection's transaction commits. A body other than bytes or str is sent as JSON."""
-    run_blocking(_publish(conn, Connection, topic, body, options))
+    run_blocking(_publish(conn, Connection, Publication([(topic, body, options)])))
 
 
 async def async_publish(
     conn: AsyncConnection[Any], topic: str, body: object, **options: Unpack[PublishOptions]
 ) -> None:
     """Like `publish`."""
-    await _publish(conn, AsyncConnection, topic, body, options)
+    await _publish(conn, AsyncConnection, Publication([(topic, body, options)]))
 
 
-async def _publish(conn: Any, expected: type, topic: str, body: object, options: PublishOptions) -> None:
+def publish_many(
+    conn: Connection[Any], messages: Iterable[OutgoingMessage], **options: Unpack[PublishManyOptions]
+) -> None:
+    """Like `publish`, for any number of messages in one statement. If one is invalid, none is published."""
+    run_blocking(_publish(conn, Connection, Publication.of_many(messages, options)))
+
+
+async def async_publish_many(
+    conn: AsyncConnection[Any], messages: Iterable[OutgoingMessage], **options: Unpack[PublishManyOptions]
+) -> None:
+    """Like `publish_many`."""
+    await _publish(conn, AsyncConnection, Publication.of_many(messages, options))
+
+
+async def _publish(conn: Any, expected: type, publication: Publication) -> None:
+    if not publication:
+        return
     replacement = stand_in()
     if replacement and replacement.is_mock(conn):
-        replacement.record(topic, body, options)
+        publication.record(replacement)
         return
     _check_publisher(conn, expected)
     if replacement:
-        await _undo_on_rollback(conn, replacement.record(topic, body, options))
+        await _undo_on_rollback(conn, publication.record(replacement))
         return
-    sql, values = publish_statement("postgres", "%({})s", topic, body, options)
+    sql, values = publication.statement("postgres", "%({})s")
     await _maybe_await(conn.execute(sql.encode(), values))
+    pooled = conn._branch.conn if isinstance(conn, _Handle) else conn
+    publication.send_hint(getattr(pooled, "_synod_database_name", None))
 
 
 def _check_publisher(conn: object, expected: type) -> None:
@@ -157,6 +176,7 @@ class _RegisteredPool(Database["_PsycopgBranch"]):
                 return type(conn).wait(conn, *args, **kwargs)
 
         conn.wait = wait
+        conn._synod_database_name = self.name
         return conn
 
 

@@ -1,5 +1,6 @@
 """The integration for Django: PostgreSQL with psycopg 3, and MySQL and MariaDB with mysqlclient or PyMySQL."""
 
+from collections.abc import Iterable
 from typing import Any, Unpack
 from urllib.parse import quote
 
@@ -11,8 +12,8 @@ require_version("Django", django.__version__, minimum=(5, 2))
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from .. import UsageError
-from ..integration import PublishOptions, publish_statement, reject_in_scope, stand_in
+from .. import OutgoingMessage, UsageError
+from ..integration import Publication, PublishManyOptions, PublishOptions, reject_in_scope, stand_in
 from ._alias import ONLY_IN_TEST_MODE, LocalAlias, RegisteredAlias, local_aliases, registered_aliases
 from ._branch import DjangoBranch
 from ._interception import check_version, intercept
@@ -20,7 +21,7 @@ from ._middleware import SynodMiddleware
 from ._mysql import MySqlBranch
 from ._test_adapter import undo_on_rollback
 
-__all__ = ["SynodMiddleware", "database_url", "declare_local", "publish", "register"]
+__all__ = ["SynodMiddleware", "database_url", "declare_local", "publish", "publish_many", "register"]
 
 
 def register(using: str = DEFAULT_DB_ALIAS, *, database: str | None = None) -> None:
@@ -53,20 +54,35 @@ def declare_local(using: str) -> None:
 
 def publish(topic: str, body: object, *, using: str = DEFAULT_DB_ALIAS, **options: Unpack[PublishOptions]) -> None:
     """Publish a message if the current transaction commits. A body other than bytes or str is sent as JSON."""
-    if using not in registered_aliases:
+    _publish(using, Publication([(topic, body, options)]))
+
+
+def publish_many(
+    messages: Iterable[OutgoingMessage], *, using: str = DEFAULT_DB_ALIAS, **options: Unpack[PublishManyOptions]
+) -> None:
+    """Like `publish`, for any number of messages in one statement. If one is invalid, none is published."""
+    _publish(using, Publication.of_many(messages, options))
+
+
+def _publish(using: str, publication: Publication) -> None:
+    if not publication:
+        return
+    alias = registered_aliases.get(using)
+    if alias is None:
         reject_in_scope(f"the database {using!r}, which lacks `synod.django.register`, was given to `publish`")
     connection = connections[using]
     if replacement := stand_in():
         # These enlist the connection, and fail where the statement would.
         connection.ensure_connection()
         connection.validate_no_broken_transaction()
-        undo_on_rollback(connection, replacement.record(topic, body, options))
+        undo_on_rollback(connection, publication.record(replacement))
         return
     if connection.vendor == "sqlite":
         raise UsageError(ONLY_IN_TEST_MODE)
     is_mysql = connection.vendor == "mysql"
     with connection.cursor() as cursor:
-        cursor.execute(*publish_statement("mysql" if is_mysql else "postgres", "%({})s", topic, body, options))
+        cursor.execute(*publication.statement("mysql" if is_mysql else "postgres", "%({})s"))
+    publication.send_hint(alias.name if alias else None)
 
 
 def database_url(using: str = DEFAULT_DB_ALIAS) -> str:

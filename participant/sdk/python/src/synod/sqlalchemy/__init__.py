@@ -1,7 +1,7 @@
 """The integration for SQLAlchemy 2: PostgreSQL with psycopg 3 or asyncpg, and MySQL and MariaDB."""
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast, overload
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 import sqlalchemy
 
@@ -12,8 +12,8 @@ require_version("SQLAlchemy", sqlalchemy.__version__, minimum=(2, 0, 22))
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from .. import UsageError
-from ..integration import PublishOptions, publish_statement, reject_in_scope, run_blocking, stand_in
+from .. import OutgoingMessage, UsageError
+from ..integration import Publication, PublishManyOptions, PublishOptions, reject_in_scope, run_blocking, stand_in
 from ._branch import branch_of
 from ._drivers import engine_name
 from ._engine import RegisteredEngine, before_detached_change, database_of
@@ -23,7 +23,16 @@ from ._test_adapter import blocking_side, undo_on_rollback
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
 
-__all__ = ["async_enlist", "async_publish", "before_detached_change", "enlist", "publish", "register"]
+__all__ = [
+    "async_enlist",
+    "async_publish",
+    "async_publish_many",
+    "before_detached_change",
+    "enlist",
+    "publish",
+    "publish_many",
+    "register",
+]
 
 S = TypeVar("S", bound=Session)
 A = TypeVar("A", bound="AsyncSession")
@@ -107,9 +116,40 @@ def publish(
     session: Session | scoped_session[Any] | Connection, topic: str, body: object, **options: Unpack[PublishOptions]
 ) -> None:
     """Publish a message if the session's transaction commits. A body other than bytes or str is sent as JSON."""
+    _publish(session, Publication([(topic, body, options)]))
+
+
+async def async_publish(
+    session: "AsyncSession | AsyncConnection", topic: str, body: object, **options: Unpack[PublishOptions]
+) -> None:
+    """Like `publish`."""
+    await _async_publish(session, Publication([(topic, body, options)]))
+
+
+def publish_many(
+    session: Session | scoped_session[Any] | Connection,
+    messages: Iterable[OutgoingMessage],
+    **options: Unpack[PublishManyOptions],
+) -> None:
+    """Like `publish`, for any number of messages in one statement. If one is invalid, none is published."""
+    _publish(session, Publication.of_many(messages, options))
+
+
+async def async_publish_many(
+    session: "AsyncSession | AsyncConnection",
+    messages: Iterable[OutgoingMessage],
+    **options: Unpack[PublishManyOptions],
+) -> None:
+    """Like `publish_many`."""
+    await _async_publish(session, Publication.of_many(messages, options))
+
+
+def _publish(session: object, publication: Publication) -> None:
+    if not publication:
+        return
     replacement = stand_in()
     if replacement and replacement.is_mock(session):
-        replacement.record(topic, body, options)
+        publication.record(replacement)
         return
     if isinstance(session, scoped_session):
         session = session()
@@ -121,19 +161,18 @@ def publish(
     else:
         reject_in_scope(f"a {type(session).__name__} was given to `publish`")
     if replacement:
-        undo_on_rollback(connection, replacement.record(topic, body, options))
+        undo_on_rollback(connection, publication.record(replacement))
         return
-    sql, values = publish_statement(engine_name(connection.dialect), ":{}", topic, body, options)
+    sql, values = publication.statement(engine_name(connection.dialect), ":{}")
     session.execute(text(sql), values)
+    database = database_of(connection)
+    publication.send_hint(database.name if database else None)
 
 
-async def async_publish(
-    session: "AsyncSession | AsyncConnection", topic: str, body: object, **options: Unpack[PublishOptions]
-) -> None:
-    """Like `publish`."""
+async def _async_publish(session: "AsyncSession | AsyncConnection", publication: Publication) -> None:
     if _is_mock(session):
-        return publish(cast(Any, session), topic, body, **options)
-    await session.run_sync(lambda sync: publish(sync, topic, body, **options))
+        return _publish(session, publication)
+    await session.run_sync(_publish, publication)
 
 
 def _is_mock(value: object) -> bool:
