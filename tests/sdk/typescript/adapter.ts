@@ -84,6 +84,14 @@ synod.consume('events', (message, tx) => work(tx, message.json() as Op[], messag
   timeoutMs: 21_000,
   database: 'a',
 });
+synod.consumeBatch(
+  'batches',
+  async (messages, tx) => {
+    await databases.a.enlist(tx);
+    for (const message of messages) await work(tx, message.json() as Op[], message.attempt);
+  },
+  { timeoutMs: 21_000, database: 'a' },
+);
 
 async function work(scope: Scope, ops: Op[], attempt = 0): Promise<void> {
   for (const op of ops) {
@@ -116,7 +124,9 @@ async function use(handle: Handle, op: Op): Promise<unknown> {
   if (op.native && handle.native) return handle.native(String(op.native));
   if (op.sql ?? op.native) return handle.execute(String(op.sql ?? op.native));
   if (op.orm) return handle.save(String(op.orm));
-  if (op.publish) return handle.publish(op.publish, String(op.key));
+  if (!op.publish) return;
+  const message = { topic: String(op.topic ?? 'events'), body: op.publish, key: String(op.key) };
+  return handle.publish(op.count === undefined ? message : Array(Number(op.count)).fill(message));
 }
 
 /** Uses the library's own after-commit hooks, if it has any. */

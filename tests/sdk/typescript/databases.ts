@@ -1,12 +1,25 @@
 /** The adapter's database libraries. Each loads only its own packages. */
 
-import { publishStatement, type Scope } from 'synod-sdk';
+import { type OutgoingMessage, type PublishOptions, publishWith, type Scope } from 'synod-sdk';
 
 export interface Handle {
   execute(sql: string): PromiseLike<unknown>;
   save(id: string): PromiseLike<unknown>;
   native?(action: string): PromiseLike<unknown>;
-  publish(body: unknown, key: string): Promise<void>;
+  /** Publishes an array with `publishMany`. */
+  publish(messages: OutgoingMessage | OutgoingMessage[]): Promise<void>;
+}
+
+interface Publisher<Target> {
+  publish(target: Target, topic: string, body: unknown, options: PublishOptions): Promise<void>;
+  publishMany(target: Target, messages: OutgoingMessage[]): Promise<void>;
+}
+
+function publishOn<Target>(library: Publisher<Target>, target: Target): Handle['publish'] {
+  return (messages) =>
+    Array.isArray(messages)
+      ? library.publishMany(target, messages)
+      : library.publish(target, messages.topic, messages.body, { key: messages.key });
 }
 
 export type Name = 'a' | 'b';
@@ -54,7 +67,7 @@ async function withPg(
   database: Name,
   { usesDrizzle }: { usesDrizzle: boolean },
 ): Promise<Database> {
-  const { publish } = await import('synod-sdk/pg');
+  const library = await import('synod-sdk/pg');
   const pool = await openPgPool(url, database);
   const orm = usesDrizzle && {
     ...(await import('drizzle-orm/node-postgres')),
@@ -64,7 +77,7 @@ async function withPg(
     const handle: Handle = {
       execute: (sql) => client.query(sql),
       save: (id) => client.query('INSERT INTO ledger VALUES ($1)', [id]),
-      publish: (body, key) => publish(client, 'events', body, { key }),
+      publish: publishOn(library, client),
     };
     if (!orm) return handle;
     const db = orm.drizzle(client);
@@ -85,13 +98,14 @@ async function withPg(
 async function withPrisma(url: string, database: Name): Promise<Database> {
   const { PrismaClient } = await import('./generated/client.ts');
   const { PrismaPg } = await import('@prisma/adapter-pg');
-  const { publish, register } = await import('synod-sdk/prisma');
+  const library = await import('synod-sdk/prisma');
+  const { register } = library;
   const pool = await openPgPool(url, database);
   const prisma = await register(new PrismaClient({ adapter: new PrismaPg(pool) }), pool);
   const toHandle = (tx: Pick<typeof prisma, '$executeRawUnsafe' | 'ledger'>): Handle => ({
     execute: (sql) => tx.$executeRawUnsafe(sql),
     save: (id) => tx.ledger.create({ data: { id } }),
-    publish: (body, key) => publish(tx, 'events', body, { key }),
+    publish: publishOn(library, tx),
   });
   return {
     root: toHandle(prisma),
@@ -101,13 +115,13 @@ async function withPrisma(url: string, database: Name): Promise<Database> {
 }
 
 async function withMysql2(uri: string, database: Name): Promise<Database> {
-  const { publish } = await import('synod-sdk/mysql2');
+  const library = await import('synod-sdk/mysql2');
   const pool = await openMysqlPool(uri, database);
   const toHandle = (connection: import('mysql2/promise').Connection): Handle => ({
     execute: (sql) => connection.query(sql),
     save: (id) => connection.execute('INSERT INTO ledger VALUES (?)', [id]),
     native: (action) => (action === 'commit' ? connection.commit() : connection.rollback()),
-    publish: (body, key) => publish(connection, 'events', body, { key }),
+    publish: publishOn(library, connection),
   });
   return {
     root: toHandle(pool),
@@ -118,7 +132,8 @@ async function withMysql2(uri: string, database: Name): Promise<Database> {
 
 async function withTypeorm(url: string, database: Name, packageName: string): Promise<Database> {
   const { DataSource, EntitySchema }: typeof import('typeorm') = await import(packageName);
-  const { enlist, publish, register } = await import('synod-sdk/typeorm');
+  const library = await import('synod-sdk/typeorm');
+  const { enlist, register } = library;
   const Ledger = new EntitySchema<{ id: string }>({
     name: 'ledger',
     columns: { id: { type: String, primary: true } },
@@ -134,7 +149,7 @@ async function withTypeorm(url: string, database: Name, packageName: string): Pr
       action === 'commit'
         ? ledger.queryRunner?.commitTransaction()
         : ledger.queryRunner?.rollbackTransaction(),
-    publish: (body, key) => publish(ledger.manager, 'events', body, { key }),
+    publish: publishOn(library, ledger.manager),
   });
   const injected = dataSource.getRepository(Ledger);
   return {
@@ -161,10 +176,10 @@ async function withKysely(url: string, database: Name): Promise<Database> {
       const controlled = await db.startTransaction().execute();
       await (action === 'commit' ? controlled.commit() : controlled.rollback()).execute();
     },
-    async publish(body, key) {
-      const { sql, values } = publishStatement(engineOf(url), db, 'events', body, { key });
-      await db.executeQuery(CompiledQuery.raw(sql, values));
-    },
+    publish: (messages) =>
+      publishWith(engineOf(url), db, [messages].flat(), {}, (sql, values) =>
+        db.executeQuery(CompiledQuery.raw(sql, values)),
+      ),
   });
   return {
     root: toHandle(root),
@@ -176,7 +191,8 @@ async function withKysely(url: string, database: Name): Promise<Database> {
 
 async function withSequelize(url: string, database: Name): Promise<Database> {
   const { DataTypes, Sequelize } = await import('sequelize');
-  const { publish, register } = await import('synod-sdk/sequelize');
+  const library = await import('synod-sdk/sequelize');
+  const { register } = library;
   const options = { pool: { max: 3 }, dialectOptions: { multipleStatements }, logging: false };
   const sequelize = register(new Sequelize(url, options), { database });
   const columns = { id: { type: DataTypes.STRING, primaryKey: true } };
@@ -184,13 +200,13 @@ async function withSequelize(url: string, database: Name): Promise<Database> {
   const root: Handle = {
     execute: (sql) => sequelize.query(sql),
     save: (id) => Ledger.create({ id }),
-    publish: (body, key) => sequelize.transaction((local) => publish(local, 'events', body, { key })),
+    publish: (messages) => sequelize.transaction((local) => publishOn(library, local)(messages)),
   };
   const toHandle = (transaction: import('sequelize').Transaction): Handle => ({
     execute: (sql) => sequelize.query(sql, { transaction }),
     save: (id) => Ledger.create({ id }, { transaction }),
     native: (action) => (action === 'commit' ? transaction.commit() : transaction.rollback()),
-    publish: (body, key) => publish(transaction, 'events', body, { key }),
+    publish: publishOn(library, transaction),
   });
   return {
     root,

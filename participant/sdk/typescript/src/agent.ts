@@ -8,7 +8,7 @@ import tls from 'node:tls';
 import { AgentLostError, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
 import { standIn } from './stand-in.ts';
 
-const version = 4;
+const version = 5;
 const defaultAddress = 'unix:///run/synod/agent.sock';
 const maxIdleChannels = 32;
 
@@ -19,16 +19,24 @@ export const timeoutMs = 5_000;
 export const pollTimeoutMs = 10_000;
 export const reconnectDelayMs = 250;
 
+/** Node.js cannot exit while a TCP connection is being opened, so a request in the background gives up early. */
+const backgroundTimeoutMs = 1_000;
+
+const newline = 0x0a;
+
 export type Request = { op: string } & Record<string, unknown>;
 
 export abstract class Channel {
   /** Whether it can serve another scope. */
   abstract readonly isOpen: boolean;
 
-  /** Returns the reply, even if it is an error. */
+  /** Returns the reply, even if it is an error. Each of its `messages` has its `body`. */
   abstract exchange<T>(request: Request, waitMs: number): Promise<T & Partial<Failure>>;
 
   abstract close(): void;
+
+  /** Interrupts the current or the next wait for a job. An `end` that asks for that job is still sent. */
+  abstract stopPolling(): void;
 
   async request<T>(request: Request, waitMs: number): Promise<T> {
     const reply = await this.exchange<T>(request, waitMs);
@@ -38,22 +46,75 @@ export abstract class Channel {
   }
 }
 
+interface Reply {
+  seq?: unknown;
+  error?: unknown;
+  messages?: { body_bytes: number; body?: Buffer }[];
+}
+
+/** Splits the agent's output into replies, each of which is a line and then the bodies of its messages. */
+class ReplyBuffer {
+  #chunks: Buffer[] = [];
+  #size = 0;
+  /** A line that has been taken from the chunks, and may still lack its bodies. */
+  #line: Reply | undefined;
+
+  add(chunk: Buffer): void {
+    this.#chunks.push(chunk);
+    this.#size += chunk.length;
+  }
+
+  hasReply(): boolean {
+    if (!this.#line && this.#chunks.some((chunk) => chunk.includes(newline))) {
+      this.#line = parseReply(this.#takeBytes(this.#joinChunks().indexOf(newline) + 1).toString());
+    }
+    if (!this.#line) return false;
+    return this.#size >= (this.#line.messages ?? []).reduce((sum, message) => sum + message.body_bytes, 0);
+  }
+
+  takeReply(): Reply | undefined {
+    if (!this.hasReply()) return undefined;
+    const reply = this.#line;
+    this.#line = undefined;
+    for (const message of reply?.messages ?? []) message.body = this.#takeBytes(message.body_bytes);
+    return reply;
+  }
+
+  #takeBytes(length: number): Buffer {
+    const bytes = this.#joinChunks();
+    this.#size -= length;
+    this.#chunks = this.#size > 0 ? [bytes.subarray(length)] : [];
+    return bytes.subarray(0, length);
+  }
+
+  #joinChunks(): Buffer {
+    const [first, second] = this.#chunks;
+    const joined = first && !second ? first : Buffer.concat(this.#chunks);
+    this.#chunks = [joined];
+    return joined;
+  }
+}
+
 class SocketChannel extends Channel {
   readonly #socket: net.Socket;
-  #received = '';
+  readonly #isBackground: boolean;
+  #received = new ReplyBuffer();
   #seq = 0;
-  /** Resumes the request that is waiting for a line. */
+  #isPolling = false;
+  #mayPoll = true;
+  /** Resumes the request that is waiting for its reply. */
   #wake: (() => void) | undefined;
   #lost: AgentLostError | undefined;
   /** The agent takes one request at a time. */
   #previous: Promise<unknown> = Promise.resolve();
 
-  constructor(socket: net.Socket) {
+  constructor(socket: net.Socket, isBackground: boolean) {
     super();
-    this.#socket = socket.setEncoding('utf8').setNoDelay().unref();
-    socket.on('data', (chunk: string) => {
-      this.#received += chunk;
-      if (chunk.includes('\n')) this.#wake?.();
+    this.#socket = socket.setNoDelay().unref();
+    this.#isBackground = isBackground;
+    socket.on('data', (chunk: Buffer) => {
+      this.#received.add(chunk);
+      if (this.#received.hasReply()) this.#wake?.();
     });
     socket.on('error', (error) => this.close(error.message));
     socket.on('close', () => this.close('the agent closed it'));
@@ -64,7 +125,9 @@ class SocketChannel extends Channel {
   }
 
   exchange<T>(request: Request, waitMs: number): Promise<T & Partial<Failure>> {
-    const reply = this.#previous.then(() => this.#send(request, waitMs));
+    const reply = this.#previous.then(() =>
+      this.#send(request, this.#isBackground ? backgroundTimeoutMs : waitMs),
+    );
     this.#previous = reply.catch(() => {});
     return reply as Promise<T & Partial<Failure>>;
   }
@@ -75,39 +138,46 @@ class SocketChannel extends Channel {
     this.#wake?.();
   }
 
+  stopPolling(): void {
+    this.#mayPoll = false;
+    if (this.#isPolling) this.close('the worker is stopping');
+  }
+
   async #send(request: Request, waitMs: number): Promise<object> {
     const line = `${JSON.stringify({ ...request, seq: this.#seq + 1 })}\n`;
     this.#seq++;
     // An agent that shuts down sends its last reply in advance.
-    if (this.#received.includes('\n')) this.close('the agent replied before the request');
+    if (this.#received.hasReply()) this.close('the agent replied before the request');
     if (this.isOpen) {
       // The timer also keeps the process alive.
       const timer = setTimeout(() => this.close(`no reply within ${Math.round(waitMs)} ms`), waitMs);
+      if (this.#isBackground) timer.unref();
+      this.#isPolling = request.op === 'next' || request.next === true;
       await new Promise<void>((resolve) => {
         this.#wake = resolve;
         this.#socket.write(line);
+        if (!this.#mayPoll) this.stopPolling();
       });
+      this.#isPolling = false;
       clearTimeout(timer);
     }
     return this.#takeReply(request);
   }
 
   #takeReply(request: Request): object {
-    const length = this.#received.indexOf('\n') + 1;
-    if (length === 0) throw this.#lost;
-    const reply = parseReply(this.#received.slice(0, length));
-    this.#received = this.#received.slice(length);
+    const reply = this.#received.takeReply();
+    if (!reply) throw this.#lost;
     // An older agent does not number its replies, and its error names both versions.
     const isRejectedHello = request.op === 'hello' && reply.error !== undefined;
     if (reply.seq === this.#seq || isRejectedHello) return reply;
-    this.#received = '';
+    this.#received = new ReplyBuffer();
     this.close(`request ${this.#seq} got a reply with the number ${reply.seq}`);
     throw this.#lost;
   }
 }
 
 /** A line that is not a JSON object counts as a reply without a number. */
-function parseReply(line: string): { seq?: unknown; error?: unknown } {
+function parseReply(line: string): Reply {
   try {
     return Object(JSON.parse(line));
   } catch {
@@ -131,15 +201,26 @@ export class Agent {
   readonly traceHeaders: () => Record<string, string>;
   readonly onError: (error: unknown) => void;
   readonly #options: AgentOptions;
+  readonly #isBackground: boolean;
   readonly #idle: Channel[] = [];
   /** Selects the address to try first. */
   #failureCount = 0;
   #loadedTls: tls.SecureContext | undefined;
 
-  constructor(options: AgentOptions) {
+  constructor(options: AgentOptions, isBackground = false) {
     this.#options = options;
+    this.#isBackground = isBackground;
     this.traceHeaders = options.traceHeaders ?? (() => ({}));
     this.onError = options.onError ?? ((error) => console.error('synod:', error));
+  }
+
+  get address(): string {
+    return this.#options.address ?? process.env.SYNOD_AGENT ?? defaultAddress;
+  }
+
+  /** Returns another pool for the current address, whose requests do not keep the process alive. */
+  forBackground(): Agent {
+    return new Agent({ address: this.address, tls: this.#options.tls }, true);
   }
 
   /** Sends a request that is safe to repeat, and returns its channel for the rest of the scope. */
@@ -171,12 +252,12 @@ export class Agent {
   }
 
   async #connect(): Promise<Channel> {
-    const urls = (this.#options.address ?? process.env.SYNOD_AGENT ?? defaultAddress).split(',');
+    const urls = this.address.split(',');
     const first = this.#failureCount;
     const problems: string[] = [];
     for (let number = first; number < first + urls.length; number++) {
       const url = URL.parse(urls[number % urls.length]?.trim() ?? '');
-      const channel = new SocketChannel(this.#dial(url));
+      const channel = new SocketChannel(this.#dial(url), this.#isBackground);
       try {
         await handshake(channel, decodeURIComponent(url?.username ?? ''));
         this.#failureCount = number;

@@ -2,6 +2,7 @@ import { Agent, type AgentOptions } from './agent.ts';
 import { ambient, findMisuse, outside } from './ambient.ts';
 import { checkNoLocalTransaction, type DatabaseOptions } from './database.ts';
 import { chooseError, describe, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
+import { addClient } from './hints.ts';
 import { waitForHooks } from './hooks.ts';
 import {
   type Committed,
@@ -15,14 +16,7 @@ import { type Json, toJson } from './json.ts';
 import { type Opening, Scope, ScopeState, stateOf } from './scope.ts';
 import { type CallHandler, type CallResult, type IncomingCall, serve } from './server.ts';
 import type { Transaction } from './transaction.ts';
-import {
-  decodeMessage,
-  type Message,
-  type StepContext,
-  type Subscription,
-  startWorkers,
-  type Workers,
-} from './workers.ts';
+import { type Message, type StepContext, type Subscription, startWorkers, type Workers } from './workers.ts';
 
 /** The agent may wait for a concurrent request to the same step. */
 const barrierTimeoutMs = 20_000;
@@ -76,6 +70,7 @@ export class Synod {
 
   constructor(options: SynodOptions = {}) {
     this.#agent = new Agent(options);
+    addClient(this.#agent);
     internals.set(this, { agent: this.#agent, subscriptions: this.#subscriptions });
   }
 
@@ -109,7 +104,29 @@ export class Synod {
     handler: (message: Message, tx: Scope) => unknown,
     options: ConsumerOptions = {},
   ): void {
-    this.#subscribe({ topic }, options, ({ message }, tx) => message && handler(decodeMessage(message), tx));
+    this.#subscribe(
+      { topic },
+      options,
+      ({ messages: [message] = [] }, tx) => message && handler(message, tx),
+    );
+  }
+
+  /**
+   * Like `consume`, for a handler that applies 1 to 256 messages in one local transaction. They have no duplicates, and are
+   * in order per key. If the handler throws, or takes over 1 s for several messages, it is rolled back, and each message is
+   * handled again in an array of its own. Only a message that fails alone spends an attempt, and `timeoutMs` applies to
+   * such an array.
+   */
+  consumeBatch(
+    topic: string,
+    handler: (messages: Message[], tx: Scope) => unknown,
+    options: ConsumerOptions = {},
+  ): void {
+    this.#subscribe(
+      { topic, isBatch: true },
+      options,
+      ({ messages }, tx) => messages && handler(messages, tx),
+    );
   }
 
   /**
@@ -189,7 +206,11 @@ export class Synod {
     this.#agent.close();
   }
 
-  #subscribe(name: Subscription['subject'], options: ConsumerOptions, handle: Subscription['handle']): void {
+  #subscribe(
+    { isBatch = false, ...name }: Subscription['subject'] & { isBatch?: boolean },
+    options: ConsumerOptions,
+    handle: Subscription['handle'],
+  ): void {
     const subject = { ...name, database: options.database };
     if (this.#hasStartedWorkers) {
       throw new UsageError(
@@ -201,6 +222,7 @@ export class Synod {
     }
     this.#subscriptions.push({
       subject,
+      isBatch,
       handle,
       concurrency: options.concurrency ?? 4,
       timeoutMs: wholeMs(options.timeoutMs),

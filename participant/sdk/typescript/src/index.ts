@@ -17,7 +17,7 @@ export {
 } from './errors.ts';
 export type { Committed, TransactionOptions } from './initiator.ts';
 export type { Json } from './json.ts';
-export type { PublishOptions } from './publish.ts';
+export type { OutgoingMessage, PublishManyOptions, PublishOptions } from './publish.ts';
 export type { Scope } from './scope.ts';
 export type { JoinOptions } from './server.ts';
 export type { Outcome, Transaction } from './transaction.ts';
@@ -30,7 +30,7 @@ export { batchKey } from './branch.ts';
 export type { Branch, BranchConnection, Driver, Engine, Guard } from './database.ts';
 export { registerLibrary, registerPool, registerTransactionCheck, unsupportedError } from './database.ts';
 export { originalMethod } from './patching.ts';
-export { publishStatement } from './publish.ts';
+export { publishStatement, publishWith } from './publish.ts';
 export { isMock, isTestTransaction, reportStatement } from './stand-in.ts';
 
 // For the integration of a server framework, with `Synod.serve`.

@@ -12,9 +12,11 @@ import {
   type Enlistable,
   type Guard,
   isMock,
+  type OutgoingMessage,
   originalMethod,
+  type PublishManyOptions,
   type PublishOptions,
-  publishStatement,
+  publishWith,
   registerPool,
   reportStatement,
   UsageError,
@@ -64,8 +66,16 @@ export async function publish(
   body: unknown,
   options: PublishOptions = {},
 ): Promise<void> {
-  const { sql, values } = publishStatement('mysql', connection, topic, body, options);
-  await connection.query(sql, values);
+  await publishMany(connection, [{ ...options, topic, body }], options);
+}
+
+/** Like `publish`, for any number of messages in one statement. If one is invalid, none is published. */
+export async function publishMany(
+  connection: Pick<PoolConnection, 'query'>,
+  messages: readonly OutgoingMessage[],
+  options: PublishManyOptions = {},
+): Promise<void> {
+  await publishWith('mysql', connection, messages, options, (sql, values) => connection.query(sql, values));
 }
 
 /** For a library that uses the callback API: offers a connection's `query` and `execute` in that form. */

@@ -10,9 +10,11 @@ import {
   type Enlistable,
   type Guard,
   isMock,
+  type OutgoingMessage,
   originalMethod,
+  type PublishManyOptions,
   type PublishOptions,
-  publishStatement,
+  publishWith,
   registerPool,
   reportStatement,
   UsageError,
@@ -57,8 +59,16 @@ export async function publish(
   body: unknown,
   options: PublishOptions = {},
 ): Promise<void> {
-  const { sql, values } = publishStatement('postgres', client, topic, body, options);
-  await client.query(sql, values);
+  await publishMany(client, [{ ...options, topic, body }], options);
+}
+
+/** Like `publish`, for any number of messages in one statement. If one is invalid, none is published. */
+export async function publishMany(
+  client: Pick<PoolClient, 'query'>,
+  messages: readonly OutgoingMessage[],
+  options: PublishManyOptions = {},
+): Promise<void> {
+  await publishWith('postgres', client, messages, options, (sql, values) => client.query(sql, values));
 }
 
 /** For a `Driver` with its own pool of pg's clients: throws unless their class is of a supported version. */

@@ -8,8 +8,10 @@ import {
   batchKey,
   type Enlistable,
   isMock,
+  type OutgoingMessage,
+  type PublishManyOptions,
   type PublishOptions,
-  publishStatement,
+  publishWith,
   registerLibrary,
   UsageError,
   unsupportedError,
@@ -78,8 +80,16 @@ export async function publish(
   body: unknown,
   options: PublishOptions = {},
 ): Promise<void> {
-  const { sql, values } = publishStatement('postgres', tx, topic, body, options);
-  await tx.$executeRawUnsafe(sql, ...values);
+  await publishMany(tx, [{ ...options, topic, body }], options);
+}
+
+/** Like `publish`, for any number of messages in one statement. If one is invalid, none is published. */
+export async function publishMany(
+  tx: RawClient,
+  messages: readonly OutgoingMessage[],
+  options: PublishManyOptions = {},
+): Promise<void> {
+  await publishWith('postgres', tx, messages, options, (sql, values) => tx.$executeRawUnsafe(sql, ...values));
 }
 
 /** A client shares its options with its extensions, each of which may be registered. */

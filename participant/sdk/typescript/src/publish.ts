@@ -3,19 +3,48 @@
 import { checkUnenlisted, surroundingScope } from './ambient.ts';
 import { type Engine, sqliteMessage } from './database.ts';
 import { UsageError } from './errors.ts';
+import { sendHint } from './hints.ts';
 import { enlistedHandles } from './scope.ts';
 import { isMock, standIn } from './stand-in.ts';
 
-export interface PublishOptions {
-  /** Messages with the same topic and key are delivered in the order of their commits. */
-  key?: string;
-  headers?: Record<string, string>;
-  deliverAt?: Date;
+export interface PublishManyOptions {
   /** The PostgreSQL schema of Synod's tables, if it is not `synod`. */
   schema?: string;
 }
 
-/** Returns the statement that publishes on `handle`. Inside a scope, it throws unless that is an enlisted handle. */
+export interface PublishOptions extends PublishManyOptions {
+  /** Messages with the same topic and key are delivered in the order of their commits. */
+  key?: string;
+  headers?: Record<string, string>;
+  deliverAt?: Date;
+}
+
+/** A message for `publishMany`. Its fields are the arguments of `publish`. */
+export interface OutgoingMessage extends Omit<PublishOptions, 'schema'> {
+  topic: string;
+  body: unknown;
+}
+
+/**
+ * Publishes any number of messages on `handle`, with one call of `execute` unless there are none, and then wakes the relay.
+ * Inside a scope, it rejects unless that is an enlisted handle.
+ */
+export async function publishWith(
+  engine: Engine,
+  handle: object,
+  messages: readonly OutgoingMessage[],
+  options: PublishManyOptions,
+  execute: (sql: string, values: (string | Buffer | null)[]) => unknown,
+): Promise<void> {
+  if (messages.length === 0) return;
+  const { sql, values } = statementFor(engine, handle, messages, options);
+  await execute(sql, values);
+  if (standIn()) return;
+  const topics = messages.filter(({ deliverAt }) => !deliverAt).map(({ topic }) => topic);
+  sendHint(topics, enlistedHandles.get(handle)?.database);
+}
+
+/** Returns the statement that `publishWith` would run for one message. The relay finds that message at its next poll. */
 export function publishStatement(
   engine: Engine,
   handle: object,
@@ -23,30 +52,61 @@ export function publishStatement(
   body: unknown,
   options: PublishOptions,
 ) {
+  return statementFor(engine, handle, [{ ...options, topic, body }], options);
+}
+
+export function encodeMessage({ topic, body, key, headers }: OutgoingMessage) {
+  const isRaw = typeof body === 'string' || body instanceof Uint8Array;
+  const type: Record<string, string> = isRaw ? {} : { 'content-type': 'application/json' };
+  return {
+    topic,
+    key: Buffer.from(String(key ?? '')),
+    body: Buffer.from(isRaw ? body : JSON.stringify(body)),
+    headers: { ...surroundingScope()?.agent.traceHeaders(), ...type, ...headers },
+  };
+}
+
+function statementFor(
+  engine: Engine,
+  handle: object,
+  messages: readonly OutgoingMessage[],
+  { schema = 'synod' }: PublishManyOptions,
+): { sql: string; values: (string | Buffer | null)[] } {
   if (!enlistedHandles.has(handle) && !isMock(handle))
     checkUnenlisted('a message was published on a connection that is not enlisted');
-  const message = encodeMessage(topic, body, options);
-  const replacement = standIn()?.record(message, enlistedHandles.get(handle));
+  const replacement = standIn()?.record(messages.map(encodeMessage), enlistedHandles.get(handle));
   if (replacement) return { sql: replacement, values: [] };
   if (engine === 'sqlite') throw new UsageError(sqliteMessage);
-  const due = options.deliverAt?.toISOString() ?? null;
-  const values = [topic, message.body, options.key ?? null, JSON.stringify(message.headers)];
+  const quotedSchema = `"${schema.replaceAll('"', '""')}"`;
+  const [first, second] = messages;
+  return first && !second
+    ? singleStatement(engine, quotedSchema, first)
+    : arrayStatement(engine, quotedSchema, messages);
+}
+
+function singleStatement(engine: Engine, schema: string, message: OutgoingMessage) {
+  const { topic, body, headers } = encodeMessage(message);
+  const due = message.deliverAt?.toISOString() ?? null;
+  const values = [topic, body, message.key ?? null, JSON.stringify(headers)];
   if (engine === 'mysql') {
     return { sql: 'CALL synod_publish(?, ?, ?, ?, ?)', values: [...values, due?.slice(0, -1) ?? null] };
   }
-  const schema = `"${(options.schema ?? 'synod').replaceAll('"', '""')}"`;
   const sql = `SELECT ${schema}.publish($1::text, $2::bytea, $3::text, $4::text::jsonb, $5::text::timestamptz)::text`;
   return { sql, values: [...values, due] };
 }
 
-export function encodeMessage(topic: string, body: unknown, options: PublishOptions) {
-  const isRaw = typeof body === 'string' || body instanceof Uint8Array;
-  const type: Record<string, string> = isRaw ? {} : { 'content-type': 'application/json' };
-  const headers = { ...surroundingScope()?.agent.traceHeaders(), ...type, ...options.headers };
-  return {
-    topic,
-    key: Buffer.from(String(options.key ?? '')),
-    body: Buffer.from(isRaw ? body : JSON.stringify(body)),
-    headers,
-  };
+function arrayStatement(engine: Engine, schema: string, messages: readonly OutgoingMessage[]) {
+  const elements = messages.map((message) => {
+    const { topic, key, body, headers } = encodeMessage(message);
+    return {
+      topic,
+      body: body.toString('base64'),
+      key: key.toString() || undefined,
+      headers: Object.keys(headers).length > 0 ? headers : undefined,
+      deliver_at: message.deliverAt?.toISOString().replace('T', ' ').replace('Z', '000'),
+    };
+  });
+  const sql =
+    engine === 'mysql' ? 'CALL synod_publish_many(?)' : `SELECT ${schema}.publish_many($1::text::jsonb)`;
+  return { sql, values: [JSON.stringify(elements)] };
 }

@@ -16,7 +16,7 @@ export const endGraceMs = 20_000;
 /** A rollback waits for a running statement. After this long, the agent terminates the connection instead. */
 const rollbackWaitMs = 500;
 
-/** How long the scripts in the reply to `begin` or `join` can be used, since their timeouts are relative. */
+/** How long the scripts in the reply that opens a scope can be used, since their timeouts are relative. */
 const offerLifetimeMs = 1_000;
 
 export interface Opening {
@@ -353,15 +353,16 @@ export class ScopeState {
     }
   }
 
-  /** Reports the result to the agent, and returns its reply, which may be an error. */
-  async end(failure?: Thrown) {
+  /** Reports the result to the agent, and returns its reply, which may be an error or a worker's next job. */
+  async end(failure?: Thrown, asksForJob = false) {
     const waitMs = failure ? 2 * timeoutMs : this.remainingMs + endGraceMs;
-    const isGlobal = this.kind === 'initiator' || this.kind === 'callee';
+    const reportsBranches = this.kind !== 'step' && this.kind !== 'barrier';
     const request = {
       op: 'end',
       error: failure && this.#describe(failure.error),
-      branches: isGlobal ? this.#describeBranches() : undefined,
+      branches: reportsBranches ? this.#describeBranches() : undefined,
       hooks: !failure && this.#waitsForCommit ? true : undefined,
+      next: asksForJob || undefined,
     };
     const reply = await this.channel.exchange<Ending>(request, waitMs);
     this.ranStep = reply.ran_step ?? this.ranStep;
@@ -371,9 +372,10 @@ export class ScopeState {
   }
 
   /** Like `end`, for a handler, whose `end` script commits. If that script has failed, the outcome is unknown. */
-  async endHandler(failure?: Thrown) {
+  async endHandler(failure?: Thrown, { wantsJob } = { wantsJob: false }) {
     try {
-      return await this.end(failure);
+      // The hooks run after the reply, which may take 5 s if it waits for a job.
+      return await this.end(failure, wantsJob && !failure && !this.#hasCommitHooks);
     } catch (error) {
       if (this.kind !== 'barrier' || !this.#hasWorkSucceeded) throw error;
       throw inDoubtFromReply({ error: 'in_doubt', status: 503, message: String(error) });
@@ -403,7 +405,10 @@ export class ScopeState {
 
   /** Whether this is a callee with after-commit hooks. */
   get #waitsForCommit(): boolean {
-    if (this.kind !== 'callee') return false;
+    return this.kind === 'callee' && this.#hasCommitHooks;
+  }
+
+  get #hasCommitHooks(): boolean {
     return (
       this.afterCommitHooks.length > 0 ||
       [...this.#branches.values()].some(({ branch }) => branch.hasCommitHooks)

@@ -14,9 +14,11 @@ import {
   type Guard,
   isMock,
   isTestTransaction,
+  type OutgoingMessage,
   originalMethod,
+  type PublishManyOptions,
   type PublishOptions,
-  publishStatement,
+  publishWith,
   registerPool,
   registerTransactionCheck,
   reportStatement,
@@ -91,12 +93,22 @@ export async function publish(
   body: unknown,
   options: PublishOptions = {},
 ): Promise<void> {
-  if (isMock(transaction)) return void publishStatement('postgres', transaction, topic, body, options);
+  await publishMany(transaction, [{ ...options, topic, body }], options);
+}
+
+/** Like `publish`, for any number of messages in one statement. If one is invalid, none is published. */
+export async function publishMany(
+  transaction: Transaction,
+  messages: readonly OutgoingMessage[],
+  options: PublishManyOptions = {},
+): Promise<void> {
+  if (isMock(transaction)) return publishWith('postgres', transaction, messages, options, () => {});
   const sequelize: Sequelize = Object(transaction).sequelize;
   const engine = sequelize.getDialect() as Engine;
-  const { sql, values } = publishStatement(engine, transaction, topic, body, options);
-  const parameters = engine === 'postgres' ? { bind: values } : { replacements: values };
-  await sequelize.query(sql, { transaction, ...parameters });
+  await publishWith(engine, transaction, messages, options, (sql, values) => {
+    const parameters = engine === 'postgres' ? { bind: values } : { replacements: values };
+    return sequelize.query(sql, { transaction, ...parameters });
+  });
 }
 
 function branchOf(options: { transaction?: Transaction | null } | undefined): Branch | undefined {

@@ -9,8 +9,8 @@ export interface StandIn {
   connect(agent: Agent): Channel;
   /** Returns a connection on which a local transaction has begun. That transaction ends with the scope's outcome. */
   checkOut(scope: ScopeState, pool: RegisteredPool, branch: Branch): Promise<BranchConnection<object>>;
-  /** Records a message, and returns the statement to run in its place. `branch` is that of an enlisted handle. */
-  record(message: Pick<Message, 'topic' | 'key' | 'body' | 'headers'>, branch: Branch | undefined): string;
+  /** Records messages, and returns the statement to run in their place. `branch` is that of an enlisted handle. */
+  record(messages: Pick<Message, 'topic' | 'key' | 'body' | 'headers'>[], branch: Branch | undefined): string;
   isRedirected(transaction: object): boolean;
   onStatement(connection: object, sql: string): void;
   /** Called before and after each statement of a branch's work. */

@@ -117,6 +117,10 @@ export class MemoryChannel extends Channel {
     this.#closed.resolve();
   }
 
+  stopPolling(): void {
+    this.close();
+  }
+
   /** Returns the reply that opens a consumer's, a step's or a barrier's scope. */
   static openHandler(timeoutMs: number | undefined): Opening {
     return { timeout_ms: timeoutMs ?? defaultHandlerTimeoutMs, lock_timeout_ms: lockTimeoutMs };

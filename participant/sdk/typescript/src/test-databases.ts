@@ -15,7 +15,7 @@ import type { Message } from './workers.ts';
 /** A rollback waits for a running statement. After this long, the connection is closed instead. */
 const rollbackWaitMs = 500;
 
-const publishMarker = /^SELECT 1 \/\* synod message ([\w-]+) \*\//;
+const publishMarker = /^SELECT 1 \/\* synod messages ([\w,-]+) \*\//;
 const comment = /\/\*.*?\*\/|--[^\n]*/gs;
 const transactionControl =
   /^\s*(?:(?<begin>begin|start\s+transaction)|(?<commit>commit|end)|savepoint\s+(?<savepoint>\S+?)|rollback\s+to\s+(?:savepoint\s+)?(?<target>\S+?)|(?<rollback>rollback))(?:[\s;]|$)/i;
@@ -110,10 +110,11 @@ export class TestStandIn implements StandIn {
     };
   }
 
-  record(fields: Pick<Message, 'topic' | 'key' | 'body' | 'headers'>, branch: Branch | undefined): string {
-    const message = createMessage(fields);
-    this.messages.set(message.id, message);
-    const undo = () => void this.messages.delete(message.id);
+  record(fields: Pick<Message, 'topic' | 'key' | 'body' | 'headers'>[], branch: Branch | undefined): string {
+    const messages = fields.map(createMessage);
+    for (const message of messages) this.messages.set(message.id, message);
+    const ids = messages.map(({ id }) => id);
+    const undo = () => this.#forget(ids);
     if (branch) {
       // The hook covers savepoints, but does not run for a transaction that is in doubt.
       branch.afterRollback(undo);
@@ -126,13 +127,13 @@ export class TestStandIn implements StandIn {
         if (!commits) undo();
       });
     }
-    return `SELECT 1 /* synod message ${message.id} */`;
+    return `SELECT 1 /* synod messages ${ids.join(',')} */`;
   }
 
   onStatement(connection: object, sql: string): void {
     const log = undoLogs.get(connection);
-    const id = publishMarker.exec(sql)?.[1];
-    if (id) log?.push(() => this.messages.delete(id));
+    const ids = publishMarker.exec(sql)?.[1]?.split(',');
+    if (ids) log?.push(() => this.#forget(ids));
     const command = sql.replace(comment, ' ');
     const { begin, commit, savepoint, target, rollback } = transactionControl.exec(command)?.groups ?? {};
     if (begin) undoLogs.set(connection, []);
@@ -164,6 +165,10 @@ export class TestStandIn implements StandIn {
     const pool = this.#mockPools.get(target) ?? createMockPool(target);
     this.#mockPools.set(target, pool);
     return pool;
+  }
+
+  #forget(ids: string[]): void {
+    for (const id of ids) this.messages.delete(id);
   }
 }
 

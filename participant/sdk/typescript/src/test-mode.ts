@@ -4,12 +4,12 @@ import { withoutScope } from './ambient.ts';
 import { internalsOf, type Synod } from './client.ts';
 import { type Enlistable, registrationOf } from './database.ts';
 import { type Failure, fromReply, UsageError } from './errors.ts';
-import { encodeMessage, type PublishOptions } from './publish.ts';
+import { encodeMessage, type OutgoingMessage, type PublishOptions } from './publish.ts';
 import { Scope, ScopeState } from './scope.ts';
 import { standIn, standIns } from './stand-in.ts';
 import { MemoryChannel } from './test-agent.ts';
 import { createMessage, TestStandIn } from './test-databases.ts';
-import type { Job, Message } from './workers.ts';
+import type { Job, Message, Subscription } from './workers.ts';
 
 /**
  * Makes all clients of the process work without an agent, until the result is stopped. Each scope is then a local
@@ -56,7 +56,7 @@ export class TestMode implements Disposable {
 
   /**
    * Runs a client's consumer once, with one of the `published` messages or with the arguments of `publish`. Rejects with the
-   * consumer's error, after its rollback.
+   * consumer's error, after its rollback. A batch consumer gets an array of one.
    */
   async consume(
     synod: Synod,
@@ -64,10 +64,21 @@ export class TestMode implements Disposable {
     body: unknown = '',
     options: PublishOptions = {},
   ): Promise<void> {
-    const message = typeof topic === 'string' ? createMessage(encodeMessage(topic, body, options)) : topic;
-    const encoded = { key: message.key.toString('base64'), body: message.body.toString('base64') };
-    const job = { message: { ...message, ...encoded, time_ms: message.time?.getTime() ?? null } };
-    await this.#run(synod, 'topic', message.topic, job);
+    const message = toMessage(typeof topic === 'string' ? { ...options, topic, body } : topic);
+    await this.#run(synod, this.#subscription(synod, 'topic', message.topic), { messages: [message] });
+  }
+
+  /** Like `consume`, for a batch consumer and several messages of its topic. A batch that fails is not split. */
+  async consumeBatch(synod: Synod, messages: readonly (Message | OutgoingMessage)[]): Promise<void> {
+    const [topic, ...otherTopics] = new Set(messages.map((message) => message.topic));
+    if (topic === undefined || otherTopics.length > 0) {
+      throw new UsageError('a batch needs messages of exactly one topic');
+    }
+    const subscription = this.#subscription(synod, 'topic', topic);
+    if (!subscription.isBatch) {
+      throw new UsageError(`the consumer of '${topic}' takes one message at a time; use \`consume\``);
+    }
+    await this.#run(synod, subscription, { messages: messages.map(toMessage) });
   }
 
   /**
@@ -80,7 +91,8 @@ export class TestMode implements Disposable {
     for (const [tried, phase] of [...dueSteps]) {
       const { agent, name, id, input, output = 'null' } = tried;
       if (agent !== internalsOf(synod).agent) continue;
-      await this.#run(synod, 'step', name, { step: { id, key: `${id}-${phase}`, phase, input, output } });
+      const step = { id, key: `${id}-${phase}`, phase, input, output };
+      await this.#run(synod, this.#subscription(synod, 'step', name), { step });
       dueSteps.delete(tried);
     }
   }
@@ -105,20 +117,19 @@ export class TestMode implements Disposable {
     }
   }
 
-  async #run(
-    synod: Synod,
-    kind: 'topic' | 'step',
-    name: string,
-    job: Pick<Job, 'message' | 'step'>,
-  ): Promise<void> {
+  #subscription(synod: Synod, kind: 'topic' | 'step', name: string): Subscription {
     this.#checkOn();
-    const { agent, subscriptions } = internalsOf(synod);
-    const subscription = subscriptions.find(({ subject }) => subject[kind] === name);
+    const subscription = internalsOf(synod).subscriptions.find(({ subject }) => subject[kind] === name);
     if (!subscription) {
       throw new UsageError(
         `the client has no handler for the ${kind} '${name}'; import the module that defines it`,
       );
     }
+    return subscription;
+  }
+
+  async #run(synod: Synod, subscription: Subscription, job: Job): Promise<void> {
+    const { agent } = internalsOf(synod);
     const opening = MemoryChannel.openHandler(subscription.timeoutMs);
     await withoutScope(async () => {
       const scope = new ScopeState(
@@ -127,13 +138,15 @@ export class TestMode implements Disposable {
         job.step ? 'step' : 'consumer',
         opening,
       );
-      const handling = scope.run(
-        async () => void (await subscription.handle({ ...opening, ...job }, new Scope(scope))),
-      );
+      const handling = scope.run(async () => void (await subscription.handle(job, new Scope(scope))));
       const failure = await handling.catch((error: unknown) => ({ error }));
       const reply = await scope.endHandler(failure);
       if (failure) throw failure.error;
       if (reply.error) throw fromReply(reply as Failure);
     });
   }
+}
+
+function toMessage(message: Message | OutgoingMessage): Message {
+  return 'attempt' in message ? message : createMessage(encodeMessage(message));
 }

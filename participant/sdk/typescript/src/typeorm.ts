@@ -17,9 +17,11 @@ import {
   type Enlistable,
   isMock,
   isTestTransaction,
+  type OutgoingMessage,
   originalMethod,
+  type PublishManyOptions,
   type PublishOptions,
-  publishStatement,
+  publishWith,
   registerLibrary,
   registerPool,
   registerTransactionCheck,
@@ -125,9 +127,18 @@ export async function publish(
   body: unknown,
   options: PublishOptions = {},
 ): Promise<void> {
-  if (isMock(manager)) return void publishStatement('postgres', manager, topic, body, options);
-  const { sql, values } = publishStatement(engineOf(dataSourceOf(manager)), manager, topic, body, options);
-  await manager.query(sql, values);
+  await publishMany(manager, [{ ...options, topic, body }], options);
+}
+
+/** Like `publish`, for any number of messages in one statement. If one is invalid, none is published. */
+export async function publishMany(
+  manager: EntityManager,
+  messages: readonly OutgoingMessage[],
+  options: PublishManyOptions = {},
+): Promise<void> {
+  if (isMock(manager)) return publishWith('postgres', manager, messages, options, () => {});
+  const engine = engineOf(dataSourceOf(manager));
+  await publishWith(engine, manager, messages, options, (sql, values) => manager.query(sql, values));
 }
 
 function engineOf({ options: { type } }: DataSource): Engine {

@@ -32,27 +32,35 @@ export interface Workers extends AsyncDisposable {
   stop(): Promise<void>;
 }
 
-export interface Job extends Opening {
-  message?: Pick<Message, 'source' | 'id' | 'topic' | 'headers' | 'attempt'> & {
-    key: string;
-    body: string;
-    time_ms: number | null;
-  };
+/** The work of one handler. */
+export interface Job {
+  messages?: Message[];
   step?: { id: string; key: string; phase: 'confirm' | 'cancel'; input: string; output: string };
+}
+
+/** The reply to `next`, or to an `end` that has asked for a job. It is empty if there is none. */
+interface JobReply extends Opening, Pick<Job, 'step'> {
+  messages?: ReceivedMessage[];
+}
+
+interface ReceivedMessage extends Omit<Message, 'key' | 'time' | 'json'> {
+  key: string;
+  body_bytes: number;
+  time_ms: number | null;
 }
 
 export interface Subscription {
   subject: { topic?: string; step?: string; database?: string };
+  isBatch: boolean;
   concurrency: number;
   timeoutMs: number | undefined;
   handle(job: Job, scope: Scope): unknown;
 }
 
-export function decodeMessage({ time_ms, ...message }: NonNullable<Job['message']>): Message {
+function decodeMessage({ time_ms, body_bytes: _, ...message }: ReceivedMessage): Message {
   const key = Buffer.from(message.key, 'base64');
-  const body = Buffer.from(message.body, 'base64');
   const time = time_ms === null ? undefined : new Date(time_ms);
-  return { ...message, key, body, time, json: () => JSON.parse(body.toString()) };
+  return { ...message, key, time, json: () => JSON.parse(message.body.toString()) };
 }
 
 /** Returns when each worker has subscribed, or has failed to and keeps trying. */
@@ -74,7 +82,7 @@ class Worker {
   readonly #subscription: Subscription;
   readonly #running: Promise<void>;
   #isStopping = false;
-  #waiting: Channel | undefined;
+  #channel: Channel | undefined;
 
   constructor(agent: Agent, subscription: Subscription, reportsOutages: boolean) {
     this.#agent = agent;
@@ -84,18 +92,17 @@ class Worker {
 
   stop(): Promise<void> {
     this.#isStopping = true;
-    this.#waiting?.close();
+    this.#channel?.stopPolling();
     return this.#running;
   }
 
   async #run(reportsOutages: boolean): Promise<void> {
+    const { subject, isBatch, timeoutMs } = this.#subscription;
+    const request = { op: 'subscribe', ...subject, batch: isBatch || undefined, timeout_ms: timeoutMs };
     let isReported = !reportsOutages;
     while (!this.#isStopping) {
       try {
-        const [channel] = await this.#agent.open(
-          { op: 'subscribe', ...this.#subscription.subject, timeout_ms: this.#subscription.timeoutMs },
-          pollTimeoutMs,
-        );
+        const [channel] = await this.#agent.open(request, pollTimeoutMs);
         isReported = !reportsOutages;
         this.started.resolve();
         await this.#serve(channel).finally(() => channel.close());
@@ -110,16 +117,20 @@ class Worker {
   }
 
   async #serve(channel: Channel): Promise<void> {
+    this.#channel = channel;
     while (!this.#isStopping) {
-      this.#waiting = channel;
-      const job = await channel.request<Job>({ op: 'next' }, pollTimeoutMs);
-      this.#waiting = undefined;
-      if (!job.message && !job.step) continue;
-      const scope = new ScopeState(this.#agent, channel, job.step ? 'step' : 'consumer', job);
-      const handling = scope.run(async () => void (await this.#subscription.handle(job, new Scope(scope))));
-      const failure = await handling.catch((error: unknown) => ({ error }));
-      if (failure) this.#agent.onError(failure.error);
-      await scope.endHandler(failure);
+      let reply = await channel.request<JobReply>({ op: 'next' }, pollTimeoutMs);
+      while (reply.messages || reply.step) reply = await this.#handle(channel, reply);
     }
+  }
+
+  /** Returns the reply to `end`, which may have the next job. */
+  async #handle(channel: Channel, reply: JobReply): Promise<JobReply> {
+    const job = { messages: reply.messages?.map(decodeMessage), step: reply.step };
+    const scope = new ScopeState(this.#agent, channel, job.step ? 'step' : 'consumer', reply);
+    const handling = scope.run(async () => void (await this.#subscription.handle(job, new Scope(scope))));
+    const failure = await handling.catch((error: unknown) => ({ error }));
+    if (failure) this.#agent.onError(failure.error);
+    return (await scope.endHandler(failure, { wantsJob: !this.#isStopping })) as JobReply;
   }
 }

@@ -8,7 +8,7 @@ import express, { type Express, type Request, type Response } from 'express';
 import { Pool, type PoolClient } from 'pg';
 import { outside, RetryableError, Synod, type Transaction } from 'synod-sdk';
 import { join, middleware } from 'synod-sdk/http';
-import { publish, register } from 'synod-sdk/pg';
+import { publish, publishMany, register } from 'synod-sdk/pg';
 import { callInProcess, postgres, startProxy, waitUntil } from './support.ts';
 
 const { test, synod, url: connectionString } = postgres;
@@ -316,4 +316,23 @@ test('a message has a delay and headers', async (t) => {
   await waitUntil(() => received.length > 0);
   assert.deepEqual(received, [[{ id: 'A1' }, 'acme']]);
   assert.ok(new Date() >= deliverAt);
+});
+
+test('many messages are published and consumed at once', async (t) => {
+  const synod = new Synod({ address: postgres.agent });
+  await pool.query('CREATE TABLE invoices (order_id TEXT)');
+  synod.consumeBatch('orders.paid', async (messages, tx) => {
+    const ids = messages.map((message) => (message.json() as { id: string }).id);
+    const db = await tx.enlist(pool);
+    await db.query('INSERT INTO invoices SELECT unnest($1::text[])', [ids]);
+  });
+  const workers = await synod.startWorkers();
+  t.after(() => workers.stop().then(() => synod.close()));
+
+  const messages = ['A1', 'A2', 'A3'].map((id) => ({ topic: 'orders.paid', body: { id }, key: id }));
+  await publishMany(pool, messages);
+  const invoices = async () =>
+    (await pool.query('SELECT order_id FROM invoices ORDER BY 1')).rows.map((row) => row.order_id);
+  await waitUntil(async () => (await invoices()).length >= 3);
+  assert.deepEqual(await invoices(), ['A1', 'A2', 'A3']);
 });

@@ -211,6 +211,26 @@ const cases: Record<string, (world: World) => Promise<void>> = {
     assert.deepEqual(await numbers(), [1, 2]);
   },
 
+  async 'only committed batches are consumed'({ synod, store, insert, numbers, startWorkers, runHandlers }) {
+    const topic = randomUUID();
+    const publish = (scope: Scope, ...bodies: number[]) =>
+      store.publishMany(
+        scope,
+        bodies.map((body) => ({ topic, body, key: 'one' })),
+      );
+    synod.consumeBatch(topic, async (messages, tx) => {
+      for (const message of messages) await insert(tx, Number(message.json()));
+    });
+    await startWorkers();
+    await synod.transaction((txn) => publish(txn, -1, -2).then(fail)).catch(ignore);
+    await synod.transaction(async (txn) => {
+      await txn.savepoint(store.target, () => publish(txn, -3, -4).then(fail)).catch(ignore);
+      await publish(txn, 1, 2);
+    });
+    await runHandlers(async () => (await numbers()).includes(2));
+    assert.deepEqual(await numbers(), [1, 2]);
+  },
+
   async 'steps are confirmed, or cancelled in reverse'({
     synod,
     insert,
@@ -417,6 +437,21 @@ test('production code does not load the test mode', () => {
     }
     console.log(Object.keys(require.cache).filter((file) => /dist.test(ing|-\\w+)\\.js$/.test(file) && !file.includes('node_modules')));`;
   assert.equal(execFileSync(process.execPath, ['--input-type=commonjs', '-e', script]).toString(), '[]\n');
+});
+
+test('a batch is consumed in one local transaction', async (t) => {
+  const mode = startTestMode();
+  const { synod, insert, numbers } = await createWorld(t, await openSqlite(), mode);
+  const batch = (topic: string, ...bodies: number[]) => bodies.map((body) => ({ topic, body }));
+  synod.consumeBatch('batches', async (messages, tx) => {
+    for (const message of messages) await insert(tx, Number(message.json()));
+  });
+  synod.consume('singles', ignore);
+  await mode.consumeBatch(synod, batch('batches', 1, 2));
+  await assert.rejects(mode.consumeBatch(synod, batch('batches', 3, 1)), /UNIQUE/);
+  assert.deepEqual(await numbers(), [1, 2]);
+  await assert.rejects(mode.consumeBatch(synod, []), /exactly one topic/);
+  await assert.rejects(mode.consumeBatch(synod, batch('singles', 1, 2)), /one message at a time/);
 });
 
 test('a mock is passed through, but a pool that is not registered is not', async (t) => {

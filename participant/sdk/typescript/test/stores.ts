@@ -5,7 +5,7 @@ import { PrismaPg } from '@prisma/adapter-pg';
 import mysql from 'mysql2/promise';
 import pg from 'pg';
 import { Sequelize } from 'sequelize';
-import type { Enlistable, Scope } from 'synod-sdk';
+import type { Enlistable, OutgoingMessage, Scope } from 'synod-sdk';
 import * as withMysql from 'synod-sdk/mysql2';
 import * as withPg from 'synod-sdk/pg';
 import * as withPrisma from 'synod-sdk/prisma';
@@ -26,6 +26,7 @@ export interface Store {
   query(sql: string): Promise<{ n: number }[]>;
   execute(scope: Scope, sql: string): Promise<unknown>;
   publish(scope: Scope, topic: string, body: number): Promise<void>;
+  publishMany(scope: Scope, messages: OutgoingMessage[]): Promise<void>;
   /** Runs the library's own transaction. */
   transaction(work: (publish: Publish) => Promise<void>): Promise<unknown>;
   /** Begins a test's transaction, and returns what rolls it back. */
@@ -54,6 +55,7 @@ export function openPg(): Store & { target: withPg.RegisteredPool } {
     query: async (sql) => (await reader.query(sql)).rows,
     execute: async (scope, sql) => (await scope.enlist(pool)).query(sql),
     publish: async (scope, topic, body) => withPg.publish(await scope.enlist(pool), topic, body, ordered),
+    publishMany: async (scope, messages) => withPg.publishMany(await scope.enlist(pool), messages),
     async transaction(work) {
       const client = await pool.connect();
       const publish: Publish = (topic, body) => withPg.publish(client, topic, body, ordered);
@@ -84,6 +86,7 @@ export function openMysql(): Store {
     query: async (sql) => (await reader.query(sql))[0] as { n: number }[],
     execute: async (scope, sql) => (await scope.enlist(pool)).query(sql),
     publish: async (scope, topic, body) => withMysql.publish(await scope.enlist(pool), topic, body, ordered),
+    publishMany: async (scope, messages) => withMysql.publishMany(await scope.enlist(pool), messages),
     async transaction(work) {
       const connection = await pool.getConnection();
       const publish: Publish = (topic, body) => withMysql.publish(connection, topic, body, ordered);
@@ -118,6 +121,7 @@ export async function openPrisma(): Promise<Store> {
     execute: async (scope, sql) => (await scope.enlist(prisma)).$executeRawUnsafe(sql),
     publish: async (scope, topic, body) =>
       withPrisma.publish(await scope.enlist(prisma), topic, body, ordered),
+    publishMany: async (scope, messages) => withPrisma.publishMany(await scope.enlist(prisma), messages),
     transaction: (work) =>
       prisma.$transaction((tx) => work((topic, body) => withPrisma.publish(tx, topic, body, ordered)), {
         maxWait: 60_000,
@@ -135,6 +139,7 @@ export async function openTypeorm(options: DataSourceOptions): Promise<Store> {
     execute: async (scope, sql) => (await scope.enlist(source)).query(sql),
     publish: async (scope, topic, body) =>
       withTypeorm.publish(await scope.enlist(source), topic, body, ordered),
+    publishMany: async (scope, messages) => withTypeorm.publishMany(await scope.enlist(source), messages),
     transaction: (work) =>
       source.transaction((manager) =>
         work((topic, body) => withTypeorm.publish(manager, topic, body, ordered)),
@@ -163,6 +168,8 @@ export function openSequelize(url: string): Store {
     execute: async (scope, sql) => sequelize.query(sql, { transaction: await scope.enlist(sequelize) }),
     publish: async (scope, topic, body) =>
       withSequelize.publish(await scope.enlist(sequelize), topic, body, ordered),
+    publishMany: async (scope, messages) =>
+      withSequelize.publishMany(await scope.enlist(sequelize), messages),
     transaction: (work) =>
       sequelize.transaction({ transaction }, (own) =>
         work((topic, body) => withSequelize.publish(own, topic, body, ordered)),
