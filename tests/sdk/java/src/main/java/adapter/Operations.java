@@ -10,6 +10,7 @@ import example.synod.AfterCommitException;
 import example.synod.Committed;
 import example.synod.Event;
 import example.synod.InDoubtException;
+import example.synod.Message;
 import example.synod.RetryableException;
 import example.synod.Step;
 import example.synod.Synod;
@@ -26,6 +27,7 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.time.Duration;
+import java.util.Collections;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
@@ -139,6 +141,10 @@ public abstract class Operations implements Step<String, Void> {
         synod.publish(connection("a"), event);
     }
 
+    protected void publishMany(List<Event> events) throws SQLException {
+        synod.publishMany(connection("a"), events);
+    }
+
     protected boolean isRetryable(Exception error) {
         return error instanceof RetryableException;
     }
@@ -215,6 +221,11 @@ public abstract class Operations implements Step<String, Void> {
         }
     }
 
+    /** Handles a batch. The SDK enlists the consumer's database. */
+    public void consumeBatch(List<Message> messages) throws Exception {
+        for (Message message : messages) work(JSON.readTree(message.body()), message.attempt());
+    }
+
     /** Returns the response's status. */
     public int work(JsonNode ops, int attempt) throws Exception {
         int status = 200;
@@ -259,8 +270,12 @@ public abstract class Operations implements Step<String, Void> {
         if (op.has("hook")) hook(op.path("hook").asText());
         if (op.has("publish")) {
             Event event = new Event(
-                    "events", op.path("key").asText(), op.path("publish").toString());
-            if (target.equals("pool")) synod.publish(databases.get("a").getConnection(), event);
+                    op.path("topic").asText("events"),
+                    op.path("key").asText(),
+                    op.path("publish").toString());
+            List<Event> copies = Collections.nCopies(op.path("count").asInt(1), event);
+            if (target.equals("pool")) synod.publishMany(databases.get("a").getConnection(), copies);
+            else if (op.has("count")) publishMany(copies);
             else publish(event);
         }
         if (op.has("call")) {

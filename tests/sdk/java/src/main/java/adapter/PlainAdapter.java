@@ -62,6 +62,8 @@ public final class PlainAdapter extends Operations {
                 4,
                 Duration.ofSeconds(21),
                 message -> adapter.work(JSON.readTree(message.body()), message.attempt()));
+        adapter.synod.consumeBatch(
+                "batches", adapter.databases.get("a"), 4, Duration.ofSeconds(21), adapter::consumeBatch);
         adapter.synod.startWorkers();
         if (INTEGRATION[0].equals("grpc")) Bank.serve(adapter);
         URI address = URI.create("http://" + System.getenv("LISTEN"));

@@ -154,6 +154,14 @@ abstract class ModeCases {
             if (entry.name.equals("failing")) throw new IOException("the consumer failed");
         }
 
+        @SynodListener(value = "imports", batch = true)
+        @Transactional
+        void importAll(List<Entry> entries) {
+            List<Object[]> rows = new ArrayList<>();
+            for (Entry entry : entries) rows.add(new Object[] {entry.name()});
+            jdbc.batchUpdate("INSERT INTO log VALUES (?)", rows);
+        }
+
         @SynodJoin
         @PostMapping("/{status}")
         ResponseEntity<Void> respond(@PathVariable int status) {
@@ -209,6 +217,12 @@ abstract class ModeCases {
 
     void publish(String name) {
         outbox.publish(new Event("entries", "key", new Entry(name)));
+    }
+
+    void publishImports(String... names) {
+        List<Event> events = new ArrayList<>();
+        for (String name : names) events.add(new Event("imports", "acme", new Entry(name)));
+        outbox.publishMany(events);
     }
 
     void abort(Executable work) {
@@ -459,6 +473,18 @@ abstract class ModeCases {
         });
         runHandlers(() -> log().contains("local"));
         assertThat(log()).containsExactly("global", "local");
+    }
+
+    @Test
+    void onlyCommittedBatchesAreConsumed() throws Throwable {
+        abort(() -> publishImports("aborted 1", "aborted 2"));
+        service.global(() -> {
+            undo(() -> publishImports("undone 1", "undone 2"));
+            publishImports("global 1", "global 2");
+        });
+        service.local(() -> publishImports("local 1", "local 2"));
+        runHandlers(() -> log().contains("local 2"));
+        assertThat(log()).containsExactly("global 1", "global 2", "local 1", "local 2");
     }
 
     @Test

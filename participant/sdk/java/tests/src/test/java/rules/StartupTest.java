@@ -195,6 +195,11 @@ class StartupTest {
         void consume(String message) {}
     }
 
+    static class BatchListenerWithoutAList {
+        @SynodListener(value = "topic", batch = true)
+        void consume(String message) {}
+    }
+
     @Test
     void misplacedAnnotationsAreRejected() {
         ApplicationContextRunner runner = on(POSTGRES, Boot.JDBC_TRANSACTIONS);
@@ -202,6 +207,7 @@ class StartupTest {
         assertRejected(runner.withBean(LeavingRoute.class), "would leave the transaction");
         assertRejected(runner.withBean(EarlyReturn.class), "the asynchronous method");
         assertRejected(runner.withBean(InitiatingListener.class), "on the listener");
+        assertRejected(runner.withBean(BatchListenerWithoutAList.class), "make its parameter a List");
     }
 
     @Test

@@ -1,5 +1,6 @@
 package rules;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowable;
@@ -103,6 +104,28 @@ class TestModeTest {
             assertThat(log()).containsExactly("committed");
             assertThat(mode.published()).map(Event::body).containsExactly("committed");
             assertThatThrownBy(() -> synod.transaction(this::log)).hasMessageContaining("call enlist");
+        }
+
+        @Test
+        void batchIsConsumedInOneLocalTransaction(TestMode mode) {
+            synod.consume("singles", pool, 1, message -> {});
+            synod.consumeBatch("batches", pool, 1, messages -> {
+                for (var message : messages) {
+                    if (message.body().length == 0) throw new IOException("empty");
+                    write(pool.enlist(), new String(message.body(), UTF_8));
+                }
+            });
+            Event first = new Event("batches", null, "first");
+            mode.consumeBatch(synod, List.of(first, new Event("batches", null, "second")));
+            assertThatThrownBy(() -> mode.consumeBatch(synod, List.of(first, new Event("batches", null, ""))))
+                    .hasMessage("empty");
+            assertThat(log()).containsExactly("first", "second");
+
+            Event single = new Event("singles", null, "");
+            assertThatThrownBy(() -> mode.consumeBatch(synod, List.of(first, single)))
+                    .hasMessageContaining("exactly one topic");
+            assertThatThrownBy(() -> mode.consumeBatch(synod, List.of(single, single)))
+                    .hasMessageContaining("one message at a time");
         }
 
         @Test

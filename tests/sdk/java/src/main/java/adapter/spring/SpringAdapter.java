@@ -184,6 +184,11 @@ public class SpringAdapter {
         void consume(Message message) throws Exception {
             operations.work(Operations.JSON.readTree(message.body()), message.attempt());
         }
+
+        @SynodListener(value = "batches", batch = true, timeout = "21s")
+        void consumeBatch(List<Message> messages) throws Exception {
+            operations.consumeBatch(messages);
+        }
     }
 
     @Component
@@ -276,6 +281,11 @@ public class SpringAdapter {
         @Override
         protected void publish(Event event) {
             beans.getBean(Outbox.class).publish(event);
+        }
+
+        @Override
+        protected void publishMany(List<Event> copies) {
+            beans.getBean(Outbox.class).publishMany(copies);
         }
 
         @Override

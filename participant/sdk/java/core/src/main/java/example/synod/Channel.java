@@ -36,11 +36,14 @@ abstract class Channel {
 
     /**
      * Returns the reply, even if it is an error. If no reply arrives, or one to another request does, it closes the
-     * channel.
+     * channel. Each of the reply's {@code messages} has its {@code body}.
      */
     abstract Reply exchange(Request request, long waitMs);
 
     abstract void close();
+
+    /** Interrupts the current or the next wait for a job. An {@code end} that asks for that job is still sent. */
+    void stopPolling() {}
 
     Reply request(Request request, long waitMs) {
         Reply reply = exchange(request, waitMs);

@@ -1,6 +1,7 @@
 package example.synod;
 
 import java.time.Instant;
+import java.util.List;
 import java.util.Map;
 
 /**
@@ -29,5 +30,12 @@ public record Message(
     public interface Handler {
         /** Does the work. */
         void handle(Message message) throws Throwable;
+    }
+
+    /** Handles several messages in one local transaction; see {@link Synod#consumeBatch}. */
+    @FunctionalInterface
+    public interface BatchHandler {
+        /** Does the work for all of the messages. */
+        void handle(List<Message> messages) throws Throwable;
     }
 }

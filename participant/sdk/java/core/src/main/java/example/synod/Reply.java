@@ -17,6 +17,12 @@ record Reply(Object value) {
         return value instanceof Map<?, ?> fields ? new Reply(fields.get(field)) : ABSENT;
     }
 
+    /** Adds a field that has arrived outside the JSON. */
+    @SuppressWarnings("unchecked")
+    void put(String field, Object fieldValue) {
+        ((Map<String, Object>) value).put(field, fieldValue);
+    }
+
     boolean has(String field) {
         return get(field).isPresent();
     }
@@ -28,6 +34,11 @@ record Reply(Object value) {
     List<String> fieldNames() {
         if (!(value instanceof Map<?, ?> fields)) return List.of();
         return fields.keySet().stream().map(String.class::cast).toList();
+    }
+
+    List<Reply> asList() {
+        if (!(value instanceof List<?> elements)) return List.of();
+        return elements.stream().map(Reply::new).toList();
     }
 
     List<String> asStrings() {
@@ -57,7 +68,8 @@ record Reply(Object value) {
         return value instanceof Boolean flag ? flag : ifAbsent;
     }
 
+    /** Accepts base64, and the raw bytes of a message's body. */
     byte[] asBytes() {
-        return Base64.getDecoder().decode(asString());
+        return value instanceof byte[] bytes ? bytes : Base64.getDecoder().decode(asString());
     }
 }

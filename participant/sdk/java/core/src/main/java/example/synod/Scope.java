@@ -85,6 +85,10 @@ public final class Scope {
     RegisteredPool recorder;
     /** The result of a barrier's try, as JSON. */
     String output;
+    /** Whether a worker offers to send {@code end} itself, in order to ask for its next job in that request. */
+    boolean mayDeferEnd;
+    /** The request that the worker must send. It is null if the scope has sent it. */
+    Request deferredEnd;
 
     private final Kind kind;
     private final Thread owner = Thread.currentThread();
@@ -223,6 +227,8 @@ public final class Scope {
      * result.
      */
     public void commit() {
+        // The rest of the work and the framework's callbacks would delay the request.
+        mayDeferEnd = false;
         end(null);
         if (failure != null) throw Scope.<RuntimeException>rethrow(failure);
         ThreadState.get().current = null;
@@ -561,6 +567,13 @@ public final class Scope {
      * Sends {@code end}, and returns the error to throw. That is the application's own, unless the agent knows more.
      */
     private Throwable report() {
+        // Hooks run only after the reply, which may take 5 s if it waits for a job.
+        if (mayDeferEnd && failure == null && hooks.isEmpty()) {
+            outcome = Outcome.COMMITTED;
+            branches.values().forEach(Branch::release);
+            deferredEnd = endRequest();
+            return null;
+        }
         boolean hasExpired = remainingMs() < 0;
         // The end script of a consumer or barrier commits, and may have done so even if it has failed.
         boolean mayHaveCommitted = recorder != null && hasSentEndScripts;
@@ -582,13 +595,16 @@ public final class Scope {
         return failure == null ? concludeSuccess(error) : concludeFailure(error, hasExpired);
     }
 
+    private Request endRequest() {
+        return new Request("end")
+                .with("branches", enlistments.report())
+                .with("error", enlistFailure != null ? enlistFailure : Channel.describe(failure))
+                .with("hooks", holdsHookSlot && failure == null ? true : null);
+    }
+
     private void sendEnd() {
         branches.values().forEach(Branch::release);
-        Request request = new Request("end")
-                .with("branches", enlistments.report())
-                .with("error", enlistFailure != null ? enlistFailure : Channel.describe(failure));
-        if (holdsHookSlot && failure == null) request.with("hooks", true);
-        ending = channel.exchange(request, failure == null ? outcomeWaitMs() : 2 * Channel.TIMEOUT_MS);
+        ending = channel.exchange(endRequest(), failure == null ? outcomeWaitMs() : 2 * Channel.TIMEOUT_MS);
         isVisible = ending.get("visible").asBoolean(false);
     }
 

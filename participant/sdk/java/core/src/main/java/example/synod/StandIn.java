@@ -90,7 +90,7 @@ public abstract class StandIn {
 
     /** Returns the message that a client would publish for an event. */
     protected static Message toMessage(Synod synod, Event event) {
-        return synod.toMessage(event);
+        return synod.publisher.toMessage(event);
     }
 
     /**
@@ -98,13 +98,17 @@ public abstract class StandIn {
      *
      * @param field {@code topic} or {@code step}
      * @param database that of a step, or null
-     * @param job the {@code message} or {@code step} of a reply to {@code next}
+     * @param job a reply to {@code next} with {@code messages}, each with its {@code body} as bytes, or with {@code step}
      * @return false if the client has no such handler
      */
     protected final boolean runHandler(
             Synod synod, String field, String name, String database, Map<String, Object> job) {
         var handlers = synod.subscriptionsTo(field, name, database);
         for (Worker.Subscription subscription : handlers) {
+            if (!subscription.isBatch()
+                    && new Reply(job).get("messages").asList().size() > 1) {
+                throw new UsageException("the consumer of '" + name + "' takes one message at a time; use consume");
+            }
             Channel channel = new StandInChannel(this);
             try {
                 Reply opening = channel.request(subscription.request(), Channel.TIMEOUT_MS);

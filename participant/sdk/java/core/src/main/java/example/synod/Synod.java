@@ -1,16 +1,10 @@
 package example.synod;
 
-import static java.nio.charset.StandardCharsets.UTF_8;
-
 import example.synod.json.JsonCodec;
 import example.synod.pool.ConnectionPool;
 import java.sql.Connection;
-import java.sql.PreparedStatement;
 import java.sql.SQLException;
 import java.time.Duration;
-import java.time.Instant;
-import java.time.LocalDateTime;
-import java.time.ZoneOffset;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
@@ -18,7 +12,6 @@ import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
-import java.util.UUID;
 import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
 import javax.net.ssl.SSLContext;
@@ -36,10 +29,10 @@ public final class Synod implements AutoCloseable {
 
     final Agent agent;
     final HookRunner hookRunner;
+    final Publisher publisher;
     final ScopeListener listener;
     final TransactionFramework framework;
     private final JsonCodec json;
-    private final String publishSql;
 
     /** The setting that has disabled this instance, or null. */
     private final String disabledBy;
@@ -123,8 +116,7 @@ public final class Synod implements AutoCloseable {
         framework = builder.framework;
         json = builder.json;
         disabledBy = builder.disabledBy;
-        publishSql = "SELECT \"" + builder.schema.replace("\"", "\"\"")
-                + "\".publish(?::text, ?::bytea, ?::text, ?::text::jsonb, ?::text::timestamp AT TIME ZONE 'UTC')";
+        publisher = new Publisher(builder.schema, json, new Hints(new Agent(builder.agent, builder.tls)));
     }
 
     /** Returns a builder. */
@@ -249,34 +241,13 @@ public final class Synod implements AutoCloseable {
      * enlisted. Elsewhere, its local transaction decides.
      */
     public void publish(Connection connection, Event event) throws SQLException {
+        publishMany(connection, List.of(event));
+    }
+
+    /** Like {@link #publish}, for any number of messages in one statement. If one is invalid, none is published. */
+    public void publishMany(Connection connection, List<Event> events) throws SQLException {
         requireEnabled();
-        Scope scope = Scope.current();
-        if (scope != null && !StandIn.passesThrough(connection) && !connection.isWrapperFor(EnlistedConnection.class)) {
-            throw scope.reject("publish got a connection that is not enlisted, so the message would survive an abort; "
-                    + "enlist a registered pool, or use Synod.outside to publish regardless of the outcome");
-        }
-        StandIn standIn = scope == null ? StandIn.current() : scope.standIn();
-        if (standIn != null) {
-            standIn.publish(connection, event, toMessage(event));
-            return;
-        }
-        Map<String, String> headers = headersOf(event);
-        byte[] body = bodyOf(event);
-        boolean isPostgres = connection.getMetaData().getDatabaseProductName().equals("PostgreSQL");
-        try (PreparedStatement publish =
-                connection.prepareStatement(isPostgres ? publishSql : "CALL synod_publish(?, ?, ?, ?, ?)")) {
-            publish.setString(1, event.topic());
-            publish.setBytes(2, body);
-            publish.setString(3, event.key());
-            publish.setString(4, Channel.JSON.encode(headers));
-            publish.setString(
-                    5,
-                    event.deliverAt() == null
-                            ? null
-                            : LocalDateTime.ofInstant(event.deliverAt(), ZoneOffset.UTC)
-                                    .toString());
-            publish.execute();
-        }
+        publisher.publish(connection, events);
     }
 
     /**
@@ -292,21 +263,22 @@ public final class Synod implements AutoCloseable {
     /** Registers a handler that may run for {@code timeout}, or if that is null for the default of 20 s. */
     public void consume(
             String topic, DataSource dataSource, int concurrency, Duration timeout, Message.Handler handler) {
-        if (disabledBy != null) return;
-        RegisteredPool recorder = RegisteredPool.of(dataSource);
-        subscribe(new Worker.Subscription("topic", topic, recorder.database, recorder, concurrency, timeout, job -> {
-            Instant time =
-                    job.has("time_ms") ? Instant.ofEpochMilli(job.get("time_ms").asLong()) : null;
-            handler.handle(new Message(
-                    job.get("source").asString(),
-                    job.get("id").asString(),
-                    job.get("topic").asString(),
-                    job.get("key").asBytes(),
-                    job.get("body").asBytes(),
-                    Channel.headers(job),
-                    time,
-                    job.get("attempt").asInt()));
-        }));
+        subscribeToTopic(topic, dataSource, false, concurrency, timeout, messages -> handler.handle(messages.get(0)));
+    }
+
+    /**
+     * Like {@link #consume}, for a handler that applies 1 to 256 messages in one local transaction. They have no
+     * duplicates, and are in order per key. If the handler throws, or takes over 1 s for several messages, it is rolled
+     * back, and each message is handled again in a list of its own. Only a message that fails alone spends an attempt.
+     */
+    public void consumeBatch(String topic, DataSource dataSource, int concurrency, Message.BatchHandler handler) {
+        consumeBatch(topic, dataSource, concurrency, null, handler);
+    }
+
+    /** Registers a batch handler that may run for {@code timeout} with one message, or if that is null for 20 s. */
+    public void consumeBatch(
+            String topic, DataSource dataSource, int concurrency, Duration timeout, Message.BatchHandler handler) {
+        subscribeToTopic(topic, dataSource, true, concurrency, timeout, handler);
     }
 
     /** Registers a step's confirm and cancel for {@link #startWorkers}, and returns what runs its try. */
@@ -317,17 +289,19 @@ public final class Synod implements AutoCloseable {
             };
         }
         String database = step.database() == null ? null : RegisteredPool.of(step.database()).database;
-        subscribe(new Worker.Subscription("step", name, database, null, step.concurrency(), step.timeout(), job -> {
-            var context =
-                    new Step.Context(job.get("id").asString(), job.get("key").asString());
-            I input = json.decode(job.get("input").asString(), inputType);
-            if (job.get("phase").asString().equals("cancel")) {
-                step.onCancel(context, input);
-            } else {
-                O output = json.decode(job.get("output").asString(), outputType);
-                step.onConfirm(context, input, output);
-            }
-        }));
+        subscribe(new Worker.Subscription(
+                "step", name, database, null, false, step.concurrency(), step.timeout(), reply -> {
+                    Reply job = reply.get("step");
+                    var context = new Step.Context(
+                            job.get("id").asString(), job.get("key").asString());
+                    I input = json.decode(job.get("input").asString(), inputType);
+                    if (job.get("phase").asString().equals("cancel")) {
+                        step.onCancel(context, input);
+                    } else {
+                        O output = json.decode(job.get("output").asString(), outputType);
+                        step.onConfirm(context, input, output);
+                    }
+                }));
         return input -> {
             if (Transaction.current().isEmpty()) {
                 throw new UsageException("the step '" + name + "' was run without a global transaction; "
@@ -461,6 +435,7 @@ public final class Synod implements AutoCloseable {
         } finally {
             workers = null;
             agent.close();
+            publisher.hints.close();
         }
     }
 
@@ -472,30 +447,22 @@ public final class Synod implements AutoCloseable {
                 .toList();
     }
 
-    /** Returns what the consumer of an event gets in test mode. */
-    Message toMessage(Event event) {
-        String id = UUID.randomUUID().toString();
-        byte[] key = Objects.toString(event.key(), "").getBytes(UTF_8);
-        return new Message("test", id, event.topic(), key, bodyOf(event), headersOf(event), Instant.now(), 1);
-    }
-
-    private byte[] bodyOf(Event event) {
-        if (event.body() instanceof byte[] bytes) return bytes;
-        return (event.body() instanceof String text ? text : json.encode(event.body())).getBytes(UTF_8);
-    }
-
-    private static Map<String, String> headersOf(Event event) {
-        Map<String, String> headers = new HashMap<>();
-        if (Scope.current() != null) headers.putAll(Scope.current().traceHeaders);
-        headers.keySet().retainAll(List.of("traceparent", "tracestate"));
-        boolean isJson = !(event.body() instanceof String || event.body() instanceof byte[]);
-        if (isJson) headers.put("content-type", "application/json");
-        headers.putAll(event.headers());
-        return headers;
-    }
-
     private UsageException disabled() {
         return new UsageException("Synod was used although " + disabledBy + "; remove that setting, and run an agent");
+    }
+
+    private void subscribeToTopic(
+            String topic,
+            DataSource dataSource,
+            boolean isBatch,
+            int concurrency,
+            Duration timeout,
+            Message.BatchHandler handler) {
+        if (disabledBy != null) return;
+        RegisteredPool recorder = RegisteredPool.of(dataSource);
+        Worker.JobHandler decoding = reply -> handler.handle(Worker.messagesOf(reply));
+        subscribe(new Worker.Subscription(
+                "topic", topic, recorder.database, recorder, isBatch, concurrency, timeout, decoding));
     }
 
     private synchronized void subscribe(Worker.Subscription added) {

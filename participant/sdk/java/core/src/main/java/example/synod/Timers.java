@@ -7,17 +7,20 @@ import java.util.concurrent.TimeUnit;
 
 /** Delays and timeouts, on the monotonic clock. */
 final class Timers {
-    private static final ScheduledThreadPoolExecutor EXECUTOR = new ScheduledThreadPoolExecutor(1, task -> {
-        Thread thread = new Thread(task, "synod-timer");
-        thread.setDaemon(true);
-        return thread;
-    });
-
-    static {
-        EXECUTOR.setRemoveOnCancelPolicy(true);
-    }
+    private static final ScheduledThreadPoolExecutor EXECUTOR = newDaemonExecutor("synod-timer");
 
     private Timers() {}
+
+    /** Returns an executor with one thread, which does not keep the process from exiting. */
+    static ScheduledThreadPoolExecutor newDaemonExecutor(String threadName) {
+        var executor = new ScheduledThreadPoolExecutor(1, task -> {
+            Thread thread = new Thread(task, threadName);
+            thread.setDaemon(true);
+            return thread;
+        });
+        executor.setRemoveOnCancelPolicy(true);
+        return executor;
+    }
 
     /** Runs a task after a delay. The task must not block. */
     static ScheduledFuture<?> schedule(Runnable task, long delayMs) {

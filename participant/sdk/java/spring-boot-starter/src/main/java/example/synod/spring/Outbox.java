@@ -5,6 +5,7 @@ import example.synod.Scope;
 import example.synod.StandIn;
 import example.synod.Synod;
 import example.synod.UsageException;
+import java.util.List;
 import javax.sql.DataSource;
 import org.springframework.dao.InvalidDataAccessResourceUsageException;
 import org.springframework.jdbc.BadSqlGrammarException;
@@ -29,16 +30,23 @@ public final class Outbox {
 
     /** Publishes a message if the transaction commits. It fails while the topic has no subscription. */
     public void publish(Event event) {
+        publishMany(List.of(event));
+    }
+
+    /** Like {@link #publish}, for any number of messages in one statement. If one is invalid, none is published. */
+    public void publishMany(List<Event> events) {
         synod.requireEnabled();
         if (Scope.current() == null && !TransactionSynchronizationManager.hasResource(jdbc.getDataSource())) {
             throw new UsageException(
                     "publishing needs a transaction on the outbox's data source; make the method @Transactional");
         }
+        // Taking a connection would begin a branch.
+        if (events.isEmpty()) return;
         try {
             jdbc.execute((ConnectionCallback<Void>) connection -> {
                 // The template's proxy would hide that the connection is a mock.
                 boolean isMock = StandIn.passesThrough(jdbc.getDataSource());
-                synod.publish(isMock ? DataSourceUtils.getTargetConnection(connection) : connection, event);
+                synod.publishMany(isMock ? DataSourceUtils.getTargetConnection(connection) : connection, events);
                 return null;
             });
         } catch (BadSqlGrammarException error) {

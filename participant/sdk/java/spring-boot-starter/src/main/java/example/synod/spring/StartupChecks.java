@@ -5,6 +5,7 @@ import example.synod.Synod;
 import example.synod.UsageException;
 import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
+import java.lang.reflect.ParameterizedType;
 import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletionStage;
@@ -85,6 +86,14 @@ record StartupChecks(ConfigurableListableBeanFactory beans) {
         if (joins) checkCallee(type, method);
         if (listens) {
             reject(method.getParameterCount() != 1, "the listener " + method, "give it exactly one parameter");
+            boolean isBatch = AnnotatedElementUtils.findMergedAnnotation(method, SynodListener.class)
+                    .batch();
+            boolean takesList = method.getGenericParameterTypes()[0] instanceof ParameterizedType parameter
+                    && parameter.getRawType() == List.class;
+            reject(
+                    isBatch && !takesList,
+                    "the batch listener " + method,
+                    "make its parameter a List<Message>, or a List of the type of the bodies");
             reject(initiates, "@SynodTransactional on the listener " + method, "remove it, and publish a message");
         }
     }

@@ -7,7 +7,10 @@ import example.synod.Synod;
 import example.synod.json.JsonCodec;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
+import java.lang.reflect.ParameterizedType;
+import java.lang.reflect.Type;
 import java.time.Duration;
+import java.util.List;
 import java.util.Set;
 import javax.sql.DataSource;
 import org.springframework.aop.framework.autoproxy.AutoProxyUtils;
@@ -68,18 +71,37 @@ final class SynodLifecycle implements SmartInitializingSingleton, SmartLifecycle
         Duration timeout = listener.timeout().isEmpty()
                 ? null
                 : DurationStyle.detectAndParse(beans.resolveEmbeddedValue(listener.timeout()));
-        synod.consume(
-                beans.resolveEmbeddedValue(listener.value()), source, listener.concurrency(), timeout, message -> {
-                    Object argument = method.getParameterTypes()[0] == Message.class
-                            ? message
-                            : json.decode(new String(message.body(), UTF_8), method.getGenericParameterTypes()[0]);
-                    try {
-                        new LocalTransactions.Outermost(ClassUtils.getQualifiedMethodName(method, type))
-                                .run(() -> invocable.invoke(target, argument));
-                    } catch (InvocationTargetException error) {
-                        throw error.getCause();
-                    }
-                });
+        String topic = beans.resolveEmbeddedValue(listener.value());
+        String name = ClassUtils.getQualifiedMethodName(method, type);
+        Type parameter = method.getGenericParameterTypes()[0];
+        if (listener.batch()) {
+            Type element = ((ParameterizedType) parameter).getActualTypeArguments()[0];
+            synod.consumeBatch(topic, source, listener.concurrency(), timeout, messages -> {
+                List<Object> arguments = messages.stream()
+                        .map(message -> convert(message, element))
+                        .toList();
+                invoke(name, target, invocable, arguments);
+            });
+        } else {
+            synod.consume(
+                    topic,
+                    source,
+                    listener.concurrency(),
+                    timeout,
+                    message -> invoke(name, target, invocable, convert(message, parameter)));
+        }
+    }
+
+    private Object convert(Message message, Type type) {
+        return type == Message.class ? message : json.decode(new String(message.body(), UTF_8), type);
+    }
+
+    private static void invoke(String name, Object target, Method method, Object argument) throws Throwable {
+        try {
+            new LocalTransactions.Outermost(name).run(() -> method.invoke(target, argument));
+        } catch (InvocationTargetException error) {
+            throw error.getCause();
+        }
     }
 
     @Override

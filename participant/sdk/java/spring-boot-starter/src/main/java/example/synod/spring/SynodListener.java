@@ -8,7 +8,7 @@ import java.lang.annotation.Target;
 
 /**
  * Makes a bean's method the consumer of a topic. Its parameter is a {@link example.synod.Message}, or the type of the
- * JSON body.
+ * JSON body. With {@link #batch}, it is a {@code List} of either.
  *
  * <p>What it writes to the data source takes effect exactly once, in order per key. After any exception that
  * {@code noRollbackFor} does not name, it rolls back, the message is retried, and in the end becomes a dead letter. See
@@ -21,10 +21,16 @@ public @interface SynodListener {
     /** The topic. */
     String value();
 
+    /**
+     * Whether the method applies a list of messages in one local transaction; see
+     * {@link example.synod.Synod#consumeBatch}.
+     */
+    boolean batch() default false;
+
     /** The name of the data source's bean, or its name in dynamic-datasource, unless it is the primary one. */
     String dataSource() default "";
 
-    /** The number of messages that this process handles at once. The pool needs one connection more. */
+    /** The number of messages or batches that this process handles at once. The pool needs one connection more. */
     int concurrency() default 4;
 
     /** How long the method may run before it fails, such as {@code 90s} or a placeholder. The default is 20 s. */

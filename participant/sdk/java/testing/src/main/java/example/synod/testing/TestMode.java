@@ -71,17 +71,27 @@ public final class TestMode implements AutoCloseable {
 
     /**
      * Runs a client's consumer once on this thread, with one of the {@link #published()} events or with a new one. Throws
-     * the consumer's exception after its rollback, also a checked one.
+     * the consumer's exception after its rollback, also a checked one. A batch consumer gets a list of one.
      */
     public void consume(Synod synod, Event event) {
-        requireOn();
-        standIn.consume(synod, standIn.messageOf(synod, event));
+        consumeBatch(synod, List.of(event));
     }
 
     /** Like {@link #consume(Synod, Event)}, for a test that chooses a field such as the message's id or attempt. */
     public void consume(Synod synod, Message message) {
         requireOn();
-        standIn.consume(synod, message);
+        standIn.consume(synod, List.of(message));
+    }
+
+    /**
+     * Like {@link #consume(Synod, Event)}, for a batch consumer and several events of its topic. A batch that fails is not
+     * split.
+     */
+    public void consumeBatch(Synod synod, List<Event> events) {
+        requireOn();
+        standIn.consume(
+                synod,
+                events.stream().map(event -> standIn.messageOf(synod, event)).toList());
     }
 
     /**

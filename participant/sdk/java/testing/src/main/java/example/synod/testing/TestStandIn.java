@@ -11,6 +11,7 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.Base64;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.function.Consumer;
 import javax.sql.DataSource;
@@ -60,24 +61,35 @@ final class TestStandIn extends StandIn {
                 .orElseGet(() -> toMessage(synod, event));
     }
 
-    void consume(Synod synod, Message message) {
-        Map<String, Object> job = new HashMap<>();
-        job.put("source", message.source());
-        job.put("id", message.id());
-        job.put("topic", message.topic());
-        job.put("key", Base64.getEncoder().encodeToString(message.key()));
-        job.put("body", Base64.getEncoder().encodeToString(message.body()));
-        job.put("headers", message.headers());
-        job.put("time_ms", message.time() == null ? null : message.time().toEpochMilli());
-        job.put("attempt", message.attempt());
-        if (runHandler(synod, "topic", message.topic(), null, job)) return;
-        throw new UsageException("the client has no consumer for the topic '" + message.topic()
+    void consume(Synod synod, List<Message> messages) {
+        List<String> topics = messages.stream().map(Message::topic).distinct().toList();
+        if (topics.size() != 1) {
+            throw new UsageException("a batch needs messages of exactly one topic, but has the topics " + topics);
+        }
+        Map<String, Object> job =
+                Map.of("messages", messages.stream().map(TestStandIn::encode).toList());
+        if (runHandler(synod, "topic", topics.get(0), null, job)) return;
+        throw new UsageException("the client has no consumer for the topic '" + topics.get(0)
                 + "'; call Synod.consume first, or add the listener's bean to the test's context");
+    }
+
+    private static Map<String, Object> encode(Message message) {
+        Map<String, Object> fields = new HashMap<>();
+        fields.put("source", message.source());
+        fields.put("id", message.id());
+        fields.put("topic", message.topic());
+        fields.put("key", Base64.getEncoder().encodeToString(message.key()));
+        fields.put("body", message.body().clone());
+        fields.put("headers", message.headers());
+        fields.put("time_ms", message.time() == null ? null : message.time().toEpochMilli());
+        fields.put("attempt", message.attempt());
+        return fields;
     }
 
     void finishSteps(Synod synod) {
         for (Memory.DueStep due : memory.dueSteps) {
-            if (runHandler(synod, "step", due.name(), due.database(), due.job())) memory.dueSteps.remove(due);
+            if (runHandler(synod, "step", due.name(), due.database(), Map.of("step", due.job())))
+                memory.dueSteps.remove(due);
         }
     }
 
