@@ -18,6 +18,7 @@ mod etcd;
 mod fleet;
 mod initiator_kill;
 mod locks;
+mod messages;
 mod outbox;
 mod purchases;
 mod results;
@@ -68,6 +69,8 @@ enum ComparisonSubcommand {
     Console(ComparisonPaths),
     /// Compare Synod's outbox with a plain, hand-written one
     Outbox(outbox::OutboxArgs),
+    /// Compare Synod's messages with River's jobs, after a million of each
+    Messages(messages::MessagesArgs),
     /// Run a steady load on Synod for half an hour and report memory, disk usage and latency
     Soak(soak::SoakArgs),
     /// Generate etcd puts. This and the following subcommands are started by the comparison itself
@@ -76,6 +79,8 @@ enum ComparisonSubcommand {
     DatabasesLoad(LoadArgs),
     /// Run a transaction whose initiator is killed.
     Initiator(initiator_kill::InstanceArgs),
+    /// Publish and consume messages with the Rust library.
+    MessagesProgram,
     /// Acquire and release Synod locks.
     LocksLoad(LoadArgs),
     /// Acquire and release etcd locks.
@@ -214,7 +219,11 @@ fn main() -> Result<(), ComparisonError> {
         ComparisonSubcommand::Contention(args) => return runtime.block_on(contention::compare(&args)),
         ComparisonSubcommand::Fleet(args) => return runtime.block_on(fleet::compare(&args)),
         ComparisonSubcommand::Outbox(args) => return outbox::compare(&args),
+        ComparisonSubcommand::Messages(args) => return runtime.block_on(messages::compare(&args)),
         // Use a multi-threaded runtime, as a service would.
+        ComparisonSubcommand::MessagesProgram => {
+            return Runtime::new()?.block_on(messages::rust_program::run());
+        }
         ComparisonSubcommand::Postgres(args) => return Runtime::new()?.block_on(purchases::compare(&args)),
         ComparisonSubcommand::Initiator(args) => return runtime.block_on(initiator_kill::initiate(&args)),
         ComparisonSubcommand::EtcdLoad(args) => runtime.block_on(etcd::load(&args))?,

@@ -13,17 +13,15 @@ use crate::cluster::{ComparisonPaths, cpu_of, cpu_with_children, memory_of};
 use crate::delay::delayed_url;
 use crate::purchases::engine::Engine;
 use crate::results::Spread;
-use crate::sdk_setup::{Build, ServerKind};
+use crate::sdk_setup::{Build, ServerKind, spawn_script};
 use crate::shop::CUSTOMER_COUNT;
 use serde_json::{Map, Value};
-use std::process::Stdio;
 use std::time::Duration;
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_processes::process::ChildProcess;
 use tempfile::TempDir;
-use tokio::process::Command;
 
 const CONSUMER_ROUND_COUNT: usize = 5;
 const ROUND_TRIP_DELAY: Duration = Duration::from_millis(1);
@@ -314,13 +312,7 @@ impl Deployment {
     }
 
     fn spawn(&self, name: &str, command: &str) -> ChildProcess {
-        let mut shell = Command::new("sh");
-        shell
-            .args(["-c", &format!("exec {command}")])
-            .envs(self.variables.clone())
-            .stdin(Stdio::piped())
-            .kill_on_drop(true);
-        ChildProcess::spawn(name, shell)
+        spawn_script(name, command, self.variables.clone())
     }
 }
 

@@ -3,6 +3,7 @@
 use crate::ComparisonError;
 use crate::cluster::{BenchCluster, ComparisonPaths, System};
 use crate::purchases::engine::Engine;
+use std::ffi::OsStr;
 use std::path::Path;
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
@@ -106,7 +107,27 @@ impl<'a> Build<'a> {
         if variables.iter().any(|(name, _)| name == "SYNOD_METRICS_LISTEN") {
             agent.line("metrics").await;
         }
+        let is_http_source = |(name, url): &&(String, String)| {
+            name.starts_with("SYNOD_SOURCES__") && url.starts_with("http://")
+        };
+        for _ in variables.iter().filter(is_http_source) {
+            agent.line("source").await;
+        }
         agent.line("listening").await;
         agent
     }
+}
+
+/// Starts a shell command, whose process is killed when the result is dropped.
+pub(crate) fn spawn_script(
+    name: &str,
+    command: &str,
+    variables: impl IntoIterator<Item = (impl AsRef<OsStr>, impl AsRef<OsStr>)>,
+) -> ChildProcess {
+    let mut shell = Command::new("sh");
+    shell
+        .args(["-c", &format!("exec {command}")])
+        .envs(variables)
+        .kill_on_drop(true);
+    ChildProcess::spawn(name, shell)
 }
