@@ -151,7 +151,7 @@ func (c *Client) work(ctx context.Context, sub subscription, reportsOutages bool
 		started()
 		if err == nil {
 			isReported = false
-			err = c.handleJobs(ctx, ch, sub)
+			err = c.serveWorker(ctx, ch, sub)
 		}
 		if reportsOutages && !isReported && ctx.Err() == nil {
 			c.config.Logger.WarnContext(ctx, "a worker is disconnected", sub.kind, sub.name, "error", err)
@@ -163,8 +163,23 @@ func (c *Client) work(ctx context.Context, sub subscription, reportsOutages bool
 	}
 }
 
-func (c *Client) handleJobs(ctx context.Context, ch *channel, sub subscription) error {
+// serveWorker handles jobs until ctx ends or the channel fails. It continues after a handler has called runtime.Goexit.
+func (c *Client) serveWorker(ctx context.Context, ch *channel, sub subscription) error {
 	defer ch.Close()
+	for {
+		err := protect(func() error { return c.handleJobs(ctx, ch, sub) })
+		if !errors.Is(err, errPanic) {
+			return err
+		}
+		c.config.Logger.WarnContext(ctx, "a handler failed", sub.kind, sub.name, "error", err)
+		if err != errPanic {
+			// The panic came from a driver's script, so the scope is still open. The disconnect fails it.
+			return err
+		}
+	}
+}
+
+func (c *Client) handleJobs(ctx context.Context, ch *channel, sub subscription) error {
 	handlerCtx := context.WithoutCancel(ctx)
 	// The scope of a job that has succeeded. Its `end` also asks for the next job.
 	var succeeded *scope
@@ -203,20 +218,24 @@ func nextJob(ctx context.Context, ch *channel, previous *scope) (reply, error) {
 
 // runJob runs the handler of messages or of a step in a scope. After a failure, it ends that scope and returns the error.
 // Otherwise it returns the scope, whose `end` the caller must send.
-func (c *Client) runJob(ctx context.Context, ch *channel, sub subscription, job reply) (*scope, error) {
+func (c *Client) runJob(ctx context.Context, ch *channel, sub subscription, job reply) (succeeded *scope, failure error) {
 	kind := consumerScope
 	if job.Step != nil {
 		kind = stepScope
 	}
 	s := c.newScope(ctx, kind, ch, job)
-	handle := func(ctx context.Context) error { return sub.handle(ctx, job) }
-	failure := s.closeBranches(protect(func() error { return s.perform(handle) }))
-	if failure == nil {
-		return s, nil
-	}
-	s.report(failure)
-	hookPanic := protect(func() error { s.runAbortHooks(); return nil })
-	return nil, errors.Join(failure, hookPanic)
+	failure = errPanic
+	// This also runs after a panic or runtime.Goexit. With [protect], each job would have to grow a new goroutine's stack.
+	defer func() {
+		if failure = s.closeBranches(cmp.Or(panicError(recover()), failure)); failure == nil {
+			succeeded = s
+			return
+		}
+		s.report(failure)
+		hookPanic := protect(func() error { s.runAbortHooks(); return nil })
+		failure = errors.Join(failure, hookPanic)
+	}()
+	return nil, s.perform(func(ctx context.Context) error { return sub.handle(ctx, job) })
 }
 
 // protect turns a panic into an error, as net/http does, so that one message cannot stop the service.
@@ -225,13 +244,16 @@ func protect(handle func() error) error {
 	// In a goroutine of its own, which runtime.Goexit may end.
 	go func() {
 		err := errPanic
-		defer func() {
-			if value := recover(); value != nil {
-				err = errors.Join(fmt.Errorf("%w: %v", errPanic, value), errors.New(string(debug.Stack())))
-			}
-			result <- err
-		}()
+		defer func() { result <- cmp.Or(panicError(recover()), err) }()
 		err = handle()
 	}()
 	return <-result
+}
+
+// panicError takes the result of recover, and returns nil if there was no panic.
+func panicError(value any) error {
+	if value == nil {
+		return nil
+	}
+	return errors.Join(fmt.Errorf("%w: %v", errPanic, value), errors.New(string(debug.Stack())))
 }

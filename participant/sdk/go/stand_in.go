@@ -79,11 +79,13 @@ func (c *Client) runTestJob(ctx context.Context, kind, name string, encoded []by
 	}
 	ch := c.connectTo(standin.Current())
 	defer ch.Close()
-	succeeded, err := c.runJob(withoutScope(ctx), ch, sub, job)
-	if err == nil {
-		_, err = succeeded.report(nil)
-	}
-	return err
+	return protect(func() error {
+		succeeded, err := c.runJob(withoutScope(ctx), ch, sub, job)
+		if err == nil {
+			_, err = succeeded.report(nil)
+		}
+		return err
+	})
 }
 
 // mockPool stands for all mocks, whose statements Synod neither guards nor rolls back.

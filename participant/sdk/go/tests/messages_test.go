@@ -12,6 +12,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -113,6 +114,24 @@ func TestOnlyThePoisonMessageOfABatchSpendsAnAttempt(t *testing.T) {
 			f.Errorf("the message failed in batches of %v; want one of several, and then one alone", poisonBatchSizes)
 		}
 	})
+}
+
+func TestWorkerSurvivesAPanicAndGoexit(t *testing.T) {
+	f := newFixture(t, "pgx")
+	topic := f.consumeBatches(1, func(ctx context.Context, db *sql.DB, messages []synod.Message) error {
+		attempt := messages[0].Attempt
+		err := insert(ctx, db, fmt.Sprint("attempt ", attempt))
+		switch attempt {
+		case 1:
+			panic("a bug")
+		case 2:
+			runtime.Goexit()
+		}
+		return err
+	})
+	f.expectSuccess(f.publishLocally(synod.Event{Topic: topic, Body: ""}))
+	f.awaitRows(1)
+	f.expectRows("attempt 3")
 }
 
 func TestBatchesKeepTheOrderOfEachKey(t *testing.T) {
