@@ -2,7 +2,7 @@ import { Agent, type AgentOptions } from './agent.ts';
 import { ambient, findMisuse, outside } from './ambient.ts';
 import { checkNoLocalTransaction, type DatabaseOptions } from './database.ts';
 import { chooseError, describe, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
-import { addClient } from './hints.ts';
+import { addClient, closeHints } from './hints.ts';
 import { waitForHooks } from './hooks.ts';
 import {
   type Committed,
@@ -204,6 +204,7 @@ export class Synod {
   async close(): Promise<void> {
     await waitForHooks(this.#agent);
     this.#agent.close();
+    closeHints(this.#agent);
   }
 
   #subscribe(

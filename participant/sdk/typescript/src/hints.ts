@@ -33,6 +33,12 @@ export function sendHint(topics: string[], database: string | undefined): void {
   }
 }
 
+/** Closes the connection that carries hints to a client's agent, once it is idle. A later hint opens another. */
+export function closeHints(client: Agent): void {
+  destinations.get(client.address)?.close();
+  destinations.delete(client.address);
+}
+
 function allClients(): Agent[] {
   const found: Agent[] = [];
   for (const reference of clients) {
@@ -48,6 +54,7 @@ class Destination {
   /** The topics of each database. */
   #pending = new Map<string | undefined, Set<string>>();
   #isSending = false;
+  #isClosed = false;
 
   constructor(agent: Agent) {
     this.#agent = agent;
@@ -58,6 +65,11 @@ class Destination {
       this.#pending.set(database, (this.#pending.get(database) ?? new Set<string>()).add(topic));
     }
     if (!this.#isSending) void withoutScope(() => this.#run());
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    this.#agent.close();
   }
 
   async #run(): Promise<void> {
@@ -81,7 +93,8 @@ class Destination {
       while (remaining.length > 0) {
         const topics = remaining.splice(0, maxTopicsPerRequest);
         const [channel] = await this.#agent.open({ op: 'published', topics, database }, timeoutMs);
-        this.#agent.release(channel);
+        if (this.#isClosed) channel.close();
+        else this.#agent.release(channel);
       }
     }
   }
