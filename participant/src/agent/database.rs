@@ -447,7 +447,9 @@ impl<S: Store> Database for SqlDatabase<S> {
             .await
     }
 
-    fn on_published(&self, _topic: &str) {}
+    fn on_published(&self, topic: &str) {
+        crate::outbox::on_published(&self.store.outbox_tables(), topic);
+    }
 
     fn metrics(&self) -> Box<MessageMetrics> {
         MessageMetrics::of(&self.store).barrier(&self.barrier)

@@ -47,6 +47,7 @@ mod transaction;
 mod workers;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
@@ -186,9 +187,11 @@ impl Agent {
             .map_err(|failure| failure.message)?)
     }
 
-    /// Returns the metrics of the agent, its participant and its databases.
+    /// Returns the metrics of the agent, its participant and its databases. Call it before
+    /// [`set_databases`](Self::set_databases).
     #[must_use]
     pub fn metrics(&self) -> Registry {
+        self.service.has_metrics.store(true, Ordering::Relaxed);
         let mut registry = Registry::default();
         registry.register(
             "synod_agent_connections",

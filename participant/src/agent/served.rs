@@ -49,9 +49,13 @@ pub(super) struct ServedDatabase {
 
 impl ServedDatabase {
     pub(super) fn new(service: &Service, database: Arc<dyn Database>, relay: Running) -> Arc<Self> {
+        let metrics = match service.has_metrics.load(Ordering::Relaxed) {
+            true => *database.metrics(),
+            false => MessageMetrics::combine(std::iter::empty::<&MessageMetrics>()),
+        };
         Arc::new(Self {
             name: database.name(),
-            metrics: std::sync::Mutex::new(*database.metrics()),
+            metrics: std::sync::Mutex::new(metrics),
             database,
             service: service.name.clone(),
             closed: service.shutdown.child_token(),

@@ -1,5 +1,6 @@
 //! What all connections of an agent share.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use super::databases::{DatabaseList, Databases};
 use super::protocol::Failure;
 use super::served::ServedDatabase;
 use crate::locks::{Lease, LeaseOptions, LockError};
+use crate::outbox::check_name;
 use crate::session::Participant;
 use crate::stores::sql::DEFAULT_LOCK_TIMEOUT;
 use crate::transaction::TransactionOptions;
@@ -42,6 +44,8 @@ pub(super) struct Service {
     /// Cancelled when the agent is dropped, which ends the tasks of its databases.
     pub(super) exited: CancellationToken,
     pub(super) scope_count: Gauge,
+    /// Whether anything reads the metrics. Otherwise the messages are not sampled, which scans them all.
+    pub(super) has_metrics: AtomicBool,
     /// Tracks the initiators and callees that have begun since a database was last removed.
     transactions: std::sync::Mutex<TaskTracker>,
     lease: Mutex<Option<Lease>>,
@@ -76,6 +80,7 @@ impl Service {
             drain_ended: CancellationToken::new(),
             exited: CancellationToken::new(),
             scope_count: Gauge::default(),
+            has_metrics: AtomicBool::new(false),
             transactions: std::sync::Mutex::default(),
             lease: Mutex::default(),
         }
@@ -127,6 +132,9 @@ impl Service {
 
     /// Serves `published`.
     pub(super) fn on_published(&self, database: Option<&str>, topics: &[String]) -> Result<(), Failure> {
+        for topic in topics {
+            check_name("topic", topic).map_err(Failure::invalid)?;
+        }
         let wake = |database: &dyn Database| topics.iter().for_each(|topic| database.on_published(topic));
         let databases = self.databases();
         if database.is_some() {

@@ -11,14 +11,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::join_all;
-use synod_participant_core::relay::{Failure, RESERVATION_RENEWAL_INTERVAL, RelayResults, RowId};
+use synod_participant_core::relay::{Failure, RESERVATION_RENEWAL_INTERVAL, RelayResults};
 use synod_proto::limits::{MAX_MESSAGE_ID_BYTES, MAX_MESSAGE_KEY_BYTES, MAX_TOPIC_BYTES};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::worker::STALL_TIMEOUT;
 use super::{Delivery, Inbox};
-use crate::outbox::store::{INBOX_PREFIX, MessageFilter, OutboxTables, Queue, Side};
+use crate::outbox::store::{INBOX_PREFIX, OutboxTables, Queue};
 use crate::outbox::{Consumer, Relay, SendError, SendErrorKind, Sink as _};
 use crate::resource::ResourceError;
 
@@ -273,17 +273,8 @@ async fn keep_reserved(
     message: Delivery,
     completion: CancellationToken,
 ) -> Result<(), ResourceError> {
-    let filter = MessageFilter::default()
-        .consumer(&queue.consumer)
-        .topic(&queue.topic)
-        .id(message.id);
-    let listed = tables.list(Side::Inbox, &filter).await?;
-    let Some(stored) = listed.into_iter().find(|stored| stored.source == message.source) else {
+    let Some(row) = tables.find_parked(&queue, &message).await? else {
         return Ok(());
-    };
-    let row = RowId {
-        sequence: stored.sequence,
-        id: stored.id,
     };
     let write = async |failure| {
         let results = RelayResults {

@@ -29,7 +29,7 @@ use crate::transaction::AsDatabase;
 
 /// A sample scans every stored message. The pause after it is this many times as long as the scan, within the bounds
 /// below, so that a large backlog does not keep its database busy.
-const PAUSE_FACTOR: u32 = 20;
+const PAUSE_FACTOR: u32 = 100;
 const MIN_PAUSE: Duration = Duration::from_secs(5);
 const MAX_PAUSE: Duration = Duration::from_secs(120);
 

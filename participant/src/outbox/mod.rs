@@ -43,7 +43,7 @@
 //! GRANT SELECT ON synod.synod_resource, synod.synod_outbox_subscription TO app;
 //! GRANT INSERT ON synod.synod_outbox TO app;
 //! GRANT USAGE ON synod.synod_outbox_sequence_seq TO app;
-//! GRANT EXECUTE ON FUNCTION synod.synod_lock_key TO app;
+//! GRANT EXECUTE ON ALL ROUTINES IN SCHEMA synod TO app;
 //! -- MySQL and MariaDB
 //! GRANT EXECUTE ON PROCEDURE synod_publish TO app;
 //! GRANT SELECT ON synod_resource TO app;
@@ -84,9 +84,8 @@
 //! # Limitations
 //! - A subscription outlives the code that configures it, since another service or version may share the database.
 //!   Messages accumulate for it until it is [removed](Admin::unsubscribe).
-//! - On MySQL and MariaDB, each read steps over the messages that wait behind a blocked key, and over deleted rows that an
-//!   old transaction keeps from being purged. PostgreSQL does so once a minute, unless the queue has more than 1,024 dead
-//!   letters and waiting retries; 100,000 such rows then add about 250 ms to the topic's latency.
+//! - A read steps over the backlog of a key whose handler is still running, and over deleted rows that an old transaction
+//!   keeps from being purged. PostgreSQL avoids the latter, unless the queue has more than 1,024 blocked keys.
 //! - A consumer's database that is restored or failed over loses the messages that it applied since. The outbox has
 //!   deleted them, and does not detect this.
 //! - A body has at most 512 KiB, a key 512 bytes, a name 249 bytes, and another producer's source or id 255 bytes.
@@ -96,6 +95,7 @@
 mod admin;
 mod consumer;
 mod error;
+mod hints;
 mod message;
 mod poller;
 mod relay;
@@ -124,6 +124,7 @@ pub use consumer::Consumer;
 pub(crate) use consumer::DEFAULT_TIMEOUT;
 pub(crate) use consumer::declared_queue;
 pub use error::OutboxError;
+pub(crate) use hints::on_published;
 pub use message::Message;
 pub(crate) use message::{DueTime, check_name};
 pub(crate) use relay::Relay;
@@ -240,13 +241,52 @@ impl<S: OutboxStore> Outbox<S> {
     ) -> Result<MessageId, PublishError> {
         message.check()?;
         let (id, topic) = (new_message_id(), message.topic.clone());
+        let is_scheduled = message.due.is_some();
         let span = spans::publish(&topic, id);
         trace::headers::write_to_message(&span, &mut message.headers);
         PendingSpan::new(span)
             .run(self.store.publish(tx, id, message))
             .await?;
-        self.relay.on_published(&topic);
+        if !is_scheduled {
+            self.relay.on_published(&topic);
+        }
         Ok(id)
+    }
+
+    /// Like [`publish`](Self::publish) for each message in turn, but one statement inserts them all. Returns their ids. After an
+    /// error, none of them is published.
+    ///
+    /// It locks the keys in an order that all callers share, so two calls do not deadlock. On PostgreSQL, more than 512 keys lock
+    /// their whole topic until the transaction ends. On MySQL and MariaDB, the statement has each body twice for each
+    /// consumer, and must fit into `max_allowed_packet`.
+    ///
+    /// # Errors
+    /// See [`PublishError`].
+    pub async fn publish_many(
+        &self,
+        tx: &mut Connection<S>,
+        messages: impl IntoIterator<Item = Message>,
+    ) -> Result<Vec<MessageId>, PublishError> {
+        let (mut identified, mut spans, mut topics) = (Vec::new(), Vec::new(), BTreeSet::new());
+        for mut message in messages {
+            message.check()?;
+            let id = new_message_id();
+            let span = spans::publish(&message.topic, id);
+            trace::headers::write_to_message(&span, &mut message.headers);
+            spans.push(PendingSpan::new(span));
+            if message.due.is_none() {
+                topics.insert(message.topic.clone());
+            }
+            identified.push((id, message));
+        }
+        let ids = Vec::from_iter(identified.iter().map(|(id, _)| *id));
+        if !ids.is_empty() {
+            let published = self.store.publish_many(tx, identified).await;
+            spans.iter_mut().for_each(|span| span.set_result(&published));
+            published?;
+        }
+        topics.iter().for_each(|topic| self.relay.on_published(topic));
+        Ok(ids)
     }
 
     /// Runs a relay until the future is dropped.

@@ -40,6 +40,12 @@ const FAILURE_MEMORY: Duration = Duration::from_secs(600);
 /// Interval at which idle queues are checked for messages from other processes, and for due ones.
 const POLL_INTERVAL: Duration = Duration::from_millis(210);
 
+/// The first interval after a hint without a topic. It doubles up to [`POLL_INTERVAL`].
+const HINTED_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Interval at which a process that receives no hints tries again, and at which one that does checks that it still needs them.
+const HINT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Holds a database's poller while a relay uses it.
 #[derive(Debug, Default)]
 pub struct PollerSlot(Mutex<Weak<PollerTask>>);
@@ -158,7 +164,10 @@ pub(super) struct Poller {
     pub(super) name: String,
     leases: Mutex<QueueLeases>,
     joined: Notify,
-    acquired: Notify,
+    /// The process has been assigned other partitions.
+    reassigned: watch::Sender<()>,
+    /// A hint without a topic has arrived.
+    hinted: Notify,
 }
 
 impl Registration {
@@ -192,6 +201,7 @@ impl Drop for Registration {
     fn drop(&mut self) {
         let (poller, queues) = (self.task.poller.clone(), std::mem::take(&mut self.queues));
         poller.leases().retain(|queue, _| !queues.contains(queue));
+        poller.tables.hints().set_local_topics(BTreeSet::new());
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime
                 .spawn(async move { timeout(LEASE_TTL, poller.tables.resign(&poller.name, &queues)).await });
@@ -206,13 +216,15 @@ impl Poller {
             name: new_holder_name(),
             leases: Mutex::default(),
             joined: Notify::new(),
-            acquired: Notify::new(),
+            reassigned: watch::Sender::default(),
+            hinted: Notify::new(),
         });
         let running = poller.clone();
         let handle = AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::select! {
                 never = running.maintain_leases() => never,
                 never = running.poll_queues() => never,
+                never = running.receive_hints() => never,
             }
         }));
         Arc::new(PollerTask { poller, handle })
@@ -258,6 +270,11 @@ impl Poller {
         }
         let is_member = self.assign_partitions(&leases, &held, ownership_of).await?;
         self.hand_over_idle_queues(&leases, &held).await?;
+        if let Some(ownership) = &ownership {
+            self.tables
+                .hints()
+                .set_local_topics(local_topics(&leases, ownership));
+        }
         if is_member || !held.is_empty() || ownership.is_none() {
             return Ok(LEASE_RENEWAL_INTERVAL);
         }
@@ -295,7 +312,7 @@ impl Poller {
         for (lease, assigned) in assignments {
             let replace = |previous: &mut Partitions| std::mem::replace(previous, assigned) != assigned;
             if lease.assigned.send_if_modified(replace) {
-                self.acquired.notify_one();
+                self.reassigned.send_replace(());
             }
         }
         Ok(is_member)
@@ -329,10 +346,9 @@ impl Poller {
     }
 
     async fn poll_queues(&self) -> Infallible {
-        let mut is_failing = false;
+        let (mut is_failing, mut interval) = (false, POLL_INTERVAL);
         loop {
-            let mut leases = self.leases().clone();
-            leases.retain(|_, lease| !lease.assigned.borrow().is_empty());
+            let mut leases = self.wait_for_assignment().await;
             let policies = leases
                 .iter()
                 .map(|(queue, lease)| (queue.clone(), lease.options.policy));
@@ -346,16 +362,80 @@ impl Poller {
             // After an error, each worker reads, and reports an error of its own.
             leases.retain(|queue, _| polled.as_ref().map_or(true, |ready| ready.contains(queue)));
             leases.values().for_each(|lease| lease.ready.notify_one());
-            if queues.is_empty() {
-                self.acquired.notified().await;
-            } else {
-                // A poll is slow when it has to step over many deleted or blocked rows.
-                sleep(POLL_INTERVAL.max(started_at.elapsed().min(LEASE_RENEWAL_INTERVAL))).await;
+            if !leases.is_empty() {
+                interval = POLL_INTERVAL;
+            }
+            // A poll is slow when it has to step over many deleted or blocked rows.
+            let min_pause = started_at.elapsed().min(LEASE_RENEWAL_INTERVAL);
+            sleep(min_pause).await;
+            interval = match timeout(interval.saturating_sub(min_pause), self.hinted.notified()).await {
+                Ok(()) => HINTED_POLL_INTERVAL,
+                Err(_) => POLL_INTERVAL.min(2 * interval),
+            };
+        }
+    }
+
+    /// Listens for the hints of other processes while this one has partitions, because that takes a connection.
+    async fn receive_hints(&self) -> Infallible {
+        let Some(channel) = self.tables.hint_channel() else {
+            return std::future::pending().await;
+        };
+        let on_hint = |topic: Option<&str>| match topic {
+            Some(topic) => self.tables.hints().wake(topic),
+            None => self.hinted.notify_one(),
+        };
+        loop {
+            self.wait_for_assignment().await;
+            let unassigned = async {
+                while !self.assigned_leases().is_empty() {
+                    sleep(HINT_RETRY_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                () = unassigned => {}
+                received = channel.receive(&self.name, &on_hint) => {
+                    if let Err(error) = received {
+                        tracing::debug!(%error, "cannot receive hints; messages wait for the next poll");
+                    }
+                    sleep(HINT_RETRY_INTERVAL).await;
+                }
             }
         }
+    }
+
+    /// Returns the queues in which this process has partitions, once there are any.
+    async fn wait_for_assignment(&self) -> QueueLeases {
+        let mut reassigned = self.reassigned.subscribe();
+        loop {
+            let leases = self.assigned_leases();
+            if !leases.is_empty() {
+                return leases;
+            }
+            _ = reassigned.changed().await;
+        }
+    }
+
+    fn assigned_leases(&self) -> QueueLeases {
+        let mut leases = self.leases().clone();
+        leases.retain(|_, lease| !lease.assigned.borrow().is_empty());
+        leases
     }
 
     fn leases(&self) -> MutexGuard<'_, QueueLeases> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the topics of which this process has every partition of every queue.
+fn local_topics(leases: &QueueLeases, ownership: &BTreeMap<Queue, QueueOwnership>) -> BTreeSet<String> {
+    let is_local = |queue| {
+        leases
+            .get(queue)
+            .is_some_and(|lease| *lease.assigned.borrow() == Partitions::ALL)
+    };
+    let mut topics = BTreeSet::from_iter(leases.keys().map(|queue| queue.topic.clone()));
+    for queue in ownership.keys().filter(|queue| !is_local(*queue)) {
+        topics.remove(&queue.topic);
+    }
+    topics
 }

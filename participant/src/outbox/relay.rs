@@ -73,10 +73,8 @@ impl Relay {
         std::future::pending().await
     }
 
-    /// Wakes the workers of a topic.
+    /// Wakes the relays of a topic, also in other processes.
     pub(crate) fn on_published(&self, topic: &str) {
-        for (_, worker) in self.workers.iter().filter(|(queue, _)| queue.topic == topic) {
-            worker.published.notify_one();
-        }
+        super::on_published(&self.tables, topic);
     }
 }

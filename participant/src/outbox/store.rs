@@ -28,6 +28,7 @@ pub use synod_participant_core::relay::{
     Failure, Partitions, QueueMember, QueuedMessage, ReadRequest, RelayResults, RowId,
 };
 
+pub use super::hints::Hints;
 pub use super::poller::PollerSlot;
 
 use self::sealed::Sealed;
@@ -76,6 +77,17 @@ pub trait OutboxStore: ResourceManager + Clone + Sealed {
         tx: &mut Connection<Self>,
         id: MessageId,
         message: Message,
+    ) -> impl Future<Output = Result<(), PublishError>> + Send;
+
+    /// Like [`publish`](Self::publish), for one or more messages in order. After an error, none of them can commit.
+    ///
+    /// # Errors
+    /// [`PublishError::NoRoute`] if one of them has no consumer.
+    #[doc(hidden)]
+    fn publish_many(
+        &self,
+        tx: &mut Connection<Self>,
+        messages: Vec<(MessageId, Message)>,
     ) -> impl Future<Output = Result<(), PublishError>> + Send;
 }
 
@@ -148,6 +160,14 @@ impl DeliveryRecorder {
 pub trait OutboxTables: Send + Sync {
     /// Returns the place through which the relays of this database share their periodic statements, if those cost anything.
     fn shared_poller(&self) -> Option<&PollerSlot> {
+        None
+    }
+
+    /// Returns the hints of this database's relays.
+    fn hints(&self) -> &Arc<Hints>;
+
+    /// Returns `None` if only one process can open the database.
+    fn hint_channel(&self) -> Option<&dyn HintChannel> {
         None
     }
 
@@ -229,6 +249,9 @@ pub trait OutboxTables: Send + Sync {
         messages: &[(Delivery, Option<Failure>)],
     ) -> Result<(), ResourceError>;
 
+    /// Returns the row in which a message is parked.
+    async fn find_parked(&self, queue: &Queue, message: &Delivery) -> Result<Option<RowId>, ResourceError>;
+
     /// Returns those of the keys that have a row in a queue of an inbox or of [`STEPS_CONSUMER`]. With
     /// [`DeadLetterPolicy::Skip`], dead letters are ignored.
     async fn parked_keys(
@@ -264,6 +287,19 @@ pub trait OutboxTables: Send + Sync {
         before: Option<u64>,
         max_count: usize,
     ) -> Result<Vec<AuditRecord>, ResourceError>;
+}
+
+/// Receives the topic of a hint, or `None` if the database cannot tell which.
+pub type HintHandler<'a> = &'a (dyn Fn(Option<&str>) + Sync);
+
+/// Carries [hints](Hints) between the processes of a database. It may lose any of them.
+#[tonic::async_trait]
+pub trait HintChannel: Send + Sync {
+    /// Wakes the processes that relay these topics, of which there is at least one.
+    async fn send(&self, topics: &[String]) -> Result<(), ResourceError>;
+
+    /// Passes on the hints for the holder of leases that is named `relay`, until it needs another connection or can have none.
+    async fn receive(&self, relay: &str, on_hint: HintHandler<'_>) -> Result<(), ResourceError>;
 }
 
 /// The lease and the members of a queue.

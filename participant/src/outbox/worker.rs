@@ -9,7 +9,6 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use synod_participant_core::relay::{self, Operation, QueuedMessage, RelayOptions, RelayResults, RunId};
 use synod_participant_core::step::Phase;
 use synod_proto::text::{redact_urls, truncate_text};
-use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::consumer::ReadObserver;
@@ -34,8 +33,6 @@ pub(super) struct QueueWorker {
     timeout: Duration,
     read_observer: Option<ReadObserver>,
     recorder: Arc<DeliveryRecorder>,
-    /// A transaction of this process has published to the queue.
-    pub(super) published: Notify,
 }
 
 /// The result of a successful [`Operation`].
@@ -70,7 +67,6 @@ impl QueueWorker {
             options: consumer.options.clone(),
             timeout: consumer.timeout,
             read_observer: consumer.read_observer.clone(),
-            published: Notify::new(),
         }
     }
 
@@ -94,6 +90,7 @@ impl QueueWorker {
 
     async fn relay(&self, poller: &Poller, lease: &QueueLease) -> Infallible {
         let mut assigned = lease.assigned.subscribe();
+        let mut hints = poller.tables.hints().subscribe(&self.queue.topic);
         let mut health = tokio::time::interval(HEALTH_INTERVAL);
         health.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let clock = &lease.clock;
@@ -140,7 +137,7 @@ impl QueueWorker {
                         None => core.on_operation_failed(clock.now()),
                     }
                 }
-                () = self.published.notified() => core.on_published(clock.now()),
+                Ok(()) = hints.changed() => core.on_published(clock.now()),
                 () = lease.ready.notified() => core.on_ready(clock.now()),
                 _ = assigned.changed() => was_reassigned = true,
                 _ = health.tick(), if !partitions.is_empty() || is_failing => {}

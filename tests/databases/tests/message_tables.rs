@@ -37,6 +37,7 @@ macro_rules! check_contract {
         fixture.check_scheduled_order().await;
         fixture.check_parking().await;
         fixture.check_messages_below_a_polled_position().await;
+        fixture.check_hints().await;
         check_deduplication(&store).await;
         check_horizon_after_concurrent_pruning(&store, "committed").await;
         check_horizon_after_concurrent_pruning(
@@ -370,6 +371,32 @@ impl<S: InboxStore> Fixture<S> {
         deliver("due next").await;
         self.write_results(&queue, &[&rows[3]], &[]).await;
         deliver("next").await;
+    }
+
+    /// A hint may be lost, for example before the receiver has connected, so the sender repeats it.
+    async fn check_hints(&self) {
+        let queue = queue("other");
+        self.tables
+            .claim("relay", std::slice::from_ref(&queue), false, HOUR)
+            .await
+            .unwrap();
+        let channel = self.tables.hint_channel().unwrap();
+        let (sender, mut hints) = tokio::sync::mpsc::unbounded_channel();
+        let on_hint = move |topic: Option<&str>| sender.send(topic.map(str::to_owned)).unwrap();
+        let sending = async {
+            // The connection receives further hints after its first.
+            for _ in 0..3 {
+                let hint = synod_processes::eventually("a hint arrives", async || {
+                    channel.send(std::slice::from_ref(&queue.topic)).await.unwrap();
+                    hints.try_recv().ok()
+                });
+                assert!(hint.await.is_none_or(|topic| topic == queue.topic));
+            }
+        };
+        tokio::select! {
+            ended = channel.receive("relay", &on_hint) => panic!("{ended:?}"),
+            () = sending => {}
+        }
     }
 
     async fn check_scheduled_order(&self) {

@@ -263,8 +263,9 @@ async fn check_idle_fleet(engine: Engine) {
 
         // A standby has only the leases to read every few seconds, and a check.
         let is_quiet = |traffic: &Traffic| traffic.login_count == 0 && traffic.round_trip_count <= 20;
-        // The poller needs a connection of its own. The canceller and the metrics share one, unless different agents run them.
-        let task_connection_count = holder_count.clamp(2, 3);
+        // The poller needs a connection of its own, and one for hints. The canceller and the metrics share one, unless different
+        // agents run them.
+        let task_connection_count = 1 + holder_count.clamp(2, 3);
         // Each agent keeps one, and the query has one too.
         let max_connection_count = fleet.agents.len() + task_connection_count + 1;
         (traffic.iter().all(is_quiet) && connection_count <= max_connection_count).then_some(())
@@ -570,4 +571,42 @@ async fn instances_share_the_confirms_of_a_step_and_repeat_none() {
         (jobs.len(), inputs.len(), agents.len()),
         (STEP_COUNT, STEP_COUNT, 2)
     );
+}
+
+/// The notification is all that the relay in another process needs; `message_tables.rs` checks that it arrives.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
+async fn agent_passes_on_the_hints_of_a_publish_and_of_a_confirm() {
+    let mut fleet = Fleet::new(Engine::Postgres, &[]).await;
+    fleet.add_agent().await;
+    let resource = "SELECT encode(id, 'hex')::uuid::text FROM synod.synod_resource";
+    let channel = format!("synod:{}", fleet.query(resource).await[0]);
+    let mut listener = sqlx::postgres::PgListener::connect(&fleet.url).await.unwrap();
+    listener.listen(&channel).await.unwrap();
+    let mut next_hint = async || {
+        let received = tokio::time::timeout(synod_processes::STEP_TIMEOUT, listener.recv()).await;
+        received.unwrap().unwrap().payload().to_owned()
+    };
+
+    let mut wire = Wire::connect(&fleet.agents[0].socket).await.unwrap();
+    let topic = "ü's synod_outbox?";
+    request(&mut wire, json!({ "op": "published", "topics": [topic] }))
+        .await
+        .unwrap();
+    assert_eq!(next_hint().await, topic);
+
+    request(&mut wire, json!({ "op": "begin" })).await.unwrap();
+    let step = request(&mut wire, json!({ "op": "try", "step": "pay", "input": "1" }))
+        .await
+        .unwrap();
+    request(
+        &mut wire,
+        json!({ "op": "tried", "id": step["id"], "output": "1" }),
+    )
+    .await
+    .unwrap();
+    request(&mut wire, json!({ "op": "end", "branches": {} }))
+        .await
+        .unwrap();
+    assert_eq!(next_hint().await, "steps:shop:pay");
 }

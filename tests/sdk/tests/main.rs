@@ -1,5 +1,6 @@
 //! Tests of `synod agent`, with clients that are written in Rust.
 
+mod aged_tables;
 mod call_graphs;
 mod contention;
 mod credentials;

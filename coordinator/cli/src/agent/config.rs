@@ -35,7 +35,7 @@ const SIMPLE_KEYS: &[&str] = &[
 const TABLE_KEYS: [&str; 4] = ["consumers", "databases", "sources", "subscriptions"];
 
 /// There is one agent per pod, so it must be frugal.
-const DEFAULT_MAX_CONNECTIONS: u32 = 8;
+const DEFAULT_MAX_CONNECTIONS: u32 = 9;
 
 /// Has no `Debug`, because it holds passwords.
 #[derive(Default, Deserialize)]

@@ -239,3 +239,18 @@ fn a20_full_queue_is_unavailable() {
         assert_eq!(driver.drain(|_| Ok(())).1, "a applied");
     }
 }
+
+#[test]
+fn lowered_limit_applies_to_the_next_batch() {
+    let (mut scheduler, now) = (Scheduler::new(MAX_BATCH_LEN), Timestamp::default());
+    let run = (0..20).map(|id| Delivery::new("source", format!("{id}"), "topic"));
+    scheduler.submit((), run.collect());
+    let mut lens = Vec::new();
+    for limit in [8, 8, 8, 1, 1, 8, 8] {
+        scheduler.set_batch_len_limit(limit);
+        let batch = scheduler.poll_batch(now).unwrap();
+        lens.push(batch.deliveries().len());
+        scheduler.on_applied(now, batch, Ok(()));
+    }
+    assert_eq!(lens, [1, 2, 4, 1, 1, 1, 2]);
+}

@@ -13,7 +13,7 @@ pub struct QueueSnapshot {
     pub last_sequence: Sequence,
     /// The transactions that are not visible in the snapshot, including all that had an id when `last_sequence` was read.
     pub running: Vec<u64>,
-    /// The dead letters, as `2 * sequence + 1`, and the rows that wait for a retry, as `2 * sequence`.
+    /// The dead letters, as `2 * sequence + 1`, and the other rows that block their key, as `2 * sequence`.
     pub blockers: Vec<u64>,
 }
 

@@ -8,7 +8,8 @@ use std::fmt::Write as _;
 use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::{Failure, MAX_READ_BYTES, Partitions, Queue, ReadRequest, RowId};
 use crate::stores::sql::{
-    MESSAGE_COLUMNS, MessageSql, ServerBound, SqlValue, Statement, duration_value, in_queue, statement,
+    BoundUse, MESSAGE_COLUMNS, MessageSql, ServerBound, SqlValue, Statement, duration_value, in_queue,
+    statement,
 };
 
 /// Configures a connection for these statements. MariaDB would turn a long list into a subquery.
@@ -89,6 +90,73 @@ impl MessageSql for MySqlMessageSql {
         )
     }
 
+    fn has_failures(&self, queue: &Queue) -> Statement {
+        let exists = |condition: &str| {
+            statement!(
+                format!("EXISTS (SELECT 1 FROM synod_outbox FORCE INDEX (by_order) WHERE ? AND {condition})"),
+                in_queue(queue)
+            )
+        };
+        statement!(
+            "(? OR ?)",
+            exists("is_dead = TRUE"),
+            exists("is_dead = FALSE AND is_held = FALSE AND retry_at IS NOT NULL")
+        )
+    }
+
+    fn follows_no_failure(&self, queue: &Queue, policy: DeadLetterPolicy) -> Statement {
+        let follows_none = |is_blocker: &str| {
+            statement!(
+                format!(
+                    "NOT EXISTS (SELECT 1 FROM synod_outbox FORCE INDEX (by_key) WHERE ? \
+                     AND message_key = head.message_key AND {is_blocker} AND sequence < head.sequence)"
+                ),
+                in_queue(queue)
+            )
+        };
+        let follows_no_retry = follows_none("is_dead = FALSE AND is_retrying = TRUE");
+        match policy {
+            DeadLetterPolicy::HoldKey => {
+                statement!("? AND ?", follows_none("is_dead = TRUE"), follows_no_retry)
+            }
+            DeadLetterPolicy::Skip => follows_no_retry,
+        }
+    }
+
+    /// A correlated subquery searches an index only by equality, so a condition on `sequence` would read all rows of the key.
+    fn follows_no_held_row(&self, queue: &Queue) -> Statement {
+        statement!(
+            "coalesce((SELECT sequence FROM synod_outbox FORCE INDEX (by_hold) WHERE ? AND is_held = TRUE \
+             AND message_key = head.message_key ORDER BY message_key, sequence LIMIT 1) > head.sequence, TRUE)",
+            in_queue(queue)
+        )
+    }
+
+    fn first_active_rows(&self, condition: Statement, max_count: usize) -> Statement {
+        statement!(
+            "SELECT sequence, id, message_key FROM synod_outbox FORCE INDEX (by_order) WHERE ? ORDER BY sequence LIMIT ?",
+            condition,
+            max_count
+        )
+    }
+
+    fn first_held_rows(&self, queue: &Queue, keys: &[Vec<u8>], rows_per_key: usize) -> Statement {
+        let select = |key: &[u8], max_count: usize| {
+            statement!(
+                "(SELECT sequence, id, message_key FROM synod_outbox FORCE INDEX (by_hold) \
+                 WHERE ? AND is_held = TRUE AND message_key = ? ORDER BY sequence LIMIT ?)",
+                in_queue(queue),
+                key,
+                max_count
+            )
+        };
+        let selects = padded(Vec::from_iter(keys)).into_iter().enumerate();
+        // The repeated keys return nothing.
+        let selects =
+            selects.map(|(index, key)| select(key, if index < keys.len() { rows_per_key } else { 0 }));
+        Statement::join(" UNION ALL ", selects)
+    }
+
     fn read(
         &self,
         queue: &Queue,
@@ -97,39 +165,19 @@ impl MessageSql for MySqlMessageSql {
         _bound: Option<&ServerBound>,
         columns: Statement,
     ) -> Statement {
-        let follows_none = |is_blocked: Statement| {
-            statement!(
-                "NOT EXISTS (SELECT 1 FROM synod_outbox FORCE INDEX (by_key) WHERE ? \
-                 AND message_key = head.message_key AND ? AND sequence < head.sequence)",
-                in_queue(queue),
-                is_blocked
-            )
-        };
-        let is_waiting = statement!(
-            "is_dead = FALSE AND is_retrying = TRUE AND retry_at > ?",
-            self.now()
-        );
-        let mut is_unblocked = follows_none(is_waiting);
-        if request.policy == DeadLetterPolicy::HoldKey {
-            is_unblocked = statement!(
-                "? AND ?",
-                follows_none(statement!("is_dead = TRUE")),
-                is_unblocked
-            );
-        }
         // With `deliver_at` in the `ORDER BY`, MariaDB would sort the whole queue.
         statement!(
             format!(
                 "SELECT ? FROM (SELECT sequence AS wanted, sum(body_bytes) OVER (ORDER BY sequence \
                  ROWS UNBOUNDED PRECEDING) - body_bytes AS earlier_bytes FROM (SELECT sequence, body_bytes \
-                 FROM synod_outbox AS head FORCE INDEX (by_order) WHERE ? AND (message_key = '' OR ?) \
+                 FROM synod_outbox AS head FORCE INDEX (by_order) WHERE ? AND ? \
                  ORDER BY sequence LIMIT ?) AS sendable) AS sized \
                  STRAIGHT_JOIN synod_outbox FORCE INDEX (PRIMARY) ON sequence = wanted \
                  WHERE earlier_bytes < {MAX_READ_BYTES}"
             ),
             columns,
             is_candidate,
-            is_unblocked,
+            self.is_unblocked(queue, request.policy),
             request.max_count
         )
     }
@@ -138,19 +186,15 @@ impl MessageSql for MySqlMessageSql {
     fn find_any_message(&self, queues: &[(Queue, DeadLetterPolicy)]) -> Option<Statement> {
         Some(statement!(
             "SELECT 1 FROM synod_outbox FORCE INDEX (by_order) \
-             WHERE (?) AND is_dead = FALSE AND (deliver_at IS NULL OR deliver_at <= ?) LIMIT 1",
+             WHERE (?) AND is_dead = FALSE AND (is_held = TRUE OR (is_held = FALSE AND (retry_at <= ? \
+             OR (retry_at IS NULL AND (deliver_at IS NULL OR deliver_at <= ?))))) LIMIT 1",
             Statement::join(" OR ", queues.iter().map(|(queue, _)| in_queue(queue))),
+            self.now(),
             self.now()
         ))
     }
 
-    fn poll(
-        &self,
-        _: &Queue,
-        _: DeadLetterPolicy,
-        is_ready: Statement,
-        _: Option<&ServerBound>,
-    ) -> Statement {
+    fn poll(&self, _: &Queue, _: DeadLetterPolicy, is_ready: Statement, _: BoundUse<'_>) -> Statement {
         statement!(
             "SELECT coalesce((SELECT sequence FROM synod_outbox FORCE INDEX (by_order) WHERE ? LIMIT 1), 0) AS first_ready, '' AS bound",
             is_ready
@@ -181,7 +225,7 @@ impl MessageSql for MySqlMessageSql {
         let condition = variables.substitute(condition);
         let updates = failed.iter().map(|(row, failure)| {
             statement!(
-                "UPDATE synod_outbox SET attempt_count = ?, failed_count = ?, retry_at = ?, is_dead = ?, reason = ? \
+                "UPDATE synod_outbox SET attempt_count = ?, failed_count = ?, retry_at = ?, is_dead = ?, is_held = FALSE, reason = ? \
                  WHERE sequence = ? AND id = ? AND requeue_count = ? AND ?",
                 failure.attempt_count,
                 failure.failed_count,

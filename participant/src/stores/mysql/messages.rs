@@ -1,27 +1,21 @@
-//! Publishing, the inbox's transactions and fencing tokens.
+//! The dialect, the inbox's transactions and fencing tokens.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use sqlx::MySqlConnection;
-use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
+use synod_proto::ids::{FencingToken, UnixMillis};
 
 use super::message_sql::{MySqlMessageSql, Variables};
 use super::transaction::HANDLER_DEPTH;
 use super::transaction_sql::script;
-use super::{MySqlDatabase, MySqlTransaction, error_number, row_locks, termination};
-use crate::error::caused_by;
+use super::{MySqlDatabase, MySqlTransaction, row_locks, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
-use crate::outbox::store::sealed::Sealed;
-use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of};
-use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    ConnectionOwner, DEDUP_TIME_COLUMNS, Dialect, MESSAGE_COLUMNS, SqlConnection as _, SqlOutboxTables,
-    SqlValue, Statement, dedup_times_sql, horizon_sql, in_lock_order, is_on_side, prune, published_values,
-    statement, time_value, with_timeout,
+    ConnectionOwner, DEDUP_TIME_COLUMNS, Dialect, SqlConnection as _, SqlValue, Statement, dedup_times_sql,
+    horizon_sql, in_lock_order, prune, statement, time_value, with_timeout,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
@@ -45,10 +39,7 @@ pub(super) static DIALECT: Dialect = Dialect {
 };
 
 /// What a role needs to publish and to fence.
-const GRANTS: &str = "GRANT SELECT, INSERT, UPDATE, DELETE ON <schema>.* TO <role>";
-
-/// Under autocommit, the key's lock and each consumer's row would commit separately.
-const NO_TRANSACTION: &str = "publishing needs a transaction on MySQL and MariaDB; begin one first";
+pub(super) const GRANTS: &str = "GRANT SELECT, INSERT, UPDATE, DELETE ON <schema>.* TO <role>";
 
 impl FencingStore for MySqlDatabase {
     async fn record_token(
@@ -67,71 +58,6 @@ impl FencingStore for MySqlDatabase {
         let terminate_older = || termination::terminate_older_sql(&store.tables, name, token);
         let highest = store.await_fence(name, recording, terminate_older).await?;
         Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
-    }
-}
-
-impl Sealed for MySqlDatabase {}
-
-impl OutboxStore for MySqlDatabase {
-    fn outbox_tables(&self) -> Arc<dyn OutboxTables> {
-        Arc::new(SqlOutboxTables::new(self.inner.sql_store.clone()))
-    }
-
-    async fn publish(
-        &self,
-        tx: &mut MySqlConnection,
-        id: MessageId,
-        message: Message,
-    ) -> Result<(), PublishError> {
-        let store = &self.inner.sql_store;
-        let mut statements = Vec::new();
-        if !message.key.is_empty() {
-            statements.push(row_locks::lock_key_sql(&lock_name(&message.topic, &message.key)));
-        }
-        let (require_transaction, no_transaction) = self.inner.flavor.require_transaction_sql();
-        // Not `INSERT … SELECT`, which would lock the subscriptions and the table's auto-increment counter. The
-        // limit overrides the connection's `sql_select_limit`.
-        let select = |nonce: u64| {
-            let select = statement!(
-                "SELECT consumer, ? FROM synod_outbox_subscription FORCE INDEX (by_topic) WHERE topic = ? AND ? \
-                 ORDER BY consumer LIMIT 18446744073709551615",
-                nonce,
-                message.topic.as_bytes(),
-                is_on_side(Side::Outbox)
-            );
-            let select = DIALECT.fill(&select.sql, &select.values);
-            statements.push(statement!(format!("{require_transaction}; {select}")));
-            statements
-        };
-        let consumers = match store.tables.run_in_work(tx, GRANTS, select).await {
-            Err(error) if caused_by(&error).and_then(error_number) == Some(no_transaction) => {
-                return Err(PublishError::Invalid(NO_TRANSACTION.to_owned()));
-            }
-            consumers => consumers?,
-        };
-        if consumers.rows.is_empty() {
-            return Err(PublishError::NoRoute { topic: message.topic });
-        }
-        let source = source_of(store.identity().resource);
-        let mut statements = Vec::new();
-        let mut body = Statement::from(&message.body[..]);
-        if consumers.rows.len() > 1 {
-            // A copy for each consumer could exceed `max_allowed_packet`.
-            statements.push(statement!("SET @synod.body = ?", body));
-            body = statement!("@synod.body");
-        }
-        let values = published_values(&MySqlMessageSql, &source, &id.to_string(), &message, body);
-        let rows = consumers
-            .into_arrays()
-            .map(|[consumer, _nonce]| statement!("(?, ?)", consumer, values.clone()));
-        // One statement inserts all rows, because the caller may commit after an error or a cancellation.
-        statements.push(statement!(
-            format!("INSERT INTO synod_outbox ({MESSAGE_COLUMNS}, deliver_at) VALUES ?"),
-            Statement::join(", ", rows)
-        ));
-        let inserted = store.tables.run_each(tx, statements).await;
-        inserted.map_err(ResourceError::from)?;
-        Ok(())
     }
 }
 

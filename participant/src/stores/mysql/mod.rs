@@ -188,6 +188,7 @@ mod barrier;
 mod blockers;
 mod driver;
 mod flavor;
+mod hints;
 mod legacy_commits;
 mod lock_waits;
 mod message_sql;
@@ -198,6 +199,7 @@ mod phase_two;
 mod preflight;
 mod privileges;
 mod process_list;
+mod publish;
 mod row_locks;
 mod schema;
 #[cfg(feature = "agent")]

@@ -4,6 +4,8 @@
 //! waiter's lock into one on the gap that the row leaves. Two waiters then deadlock, and a single one blocks the inserts
 //! of unrelated rows until it ends.
 
+use std::collections::BTreeSet;
+
 use super::messages::DIALECT;
 use crate::resource::ResourceError;
 use crate::stores::sql::{
@@ -58,13 +60,27 @@ async fn has_key_slots(
 /// nothing if the row had been deleted. MariaDB's snapshot isolation would roll the transaction back if another publisher
 /// had taken the lock since its first read.
 pub(super) fn lock_key_sql(name: &[u8]) -> Statement {
-    statement!(
-        format!(
-            "/*M!110602 SET STATEMENT innodb_snapshot_isolation = OFF FOR */ \
-             INSERT INTO synod_outbox_lock (slot, locked_count) VALUES (CRC32(CAST(? AS BINARY)) % {KEY_SLOTS}, 1) \
-             ON DUPLICATE KEY UPDATE locked_count = locked_count + 1"
-        ),
+    lock_slots_sql(statement!(
+        format!("VALUES (CRC32(CAST(? AS BINARY)) % {KEY_SLOTS}, 1)"),
         name
+    ))
+}
+
+/// Like [`lock_key_sql`] for one or more keys, in an order that all callers share.
+pub(super) fn lock_keys_sql(names: &BTreeSet<Vec<u8>>) -> Statement {
+    let slot = |name: &Vec<u8>| statement!(format!("SELECT CRC32(?) % {KEY_SLOTS} AS wanted"), &name[..]);
+    let slots = Statement::join(" UNION ALL ", names.iter().map(slot));
+    lock_slots_sql(statement!(
+        "SELECT wanted, 1 FROM (?) AS slots ORDER BY wanted",
+        slots
+    ))
+}
+
+fn lock_slots_sql(rows: Statement) -> Statement {
+    statement!(
+        "/*M!110602 SET STATEMENT innodb_snapshot_isolation = OFF FOR */ \
+         INSERT INTO synod_outbox_lock (slot, locked_count) ? ON DUPLICATE KEY UPDATE locked_count = locked_count + 1",
+        rows
     )
 }
 

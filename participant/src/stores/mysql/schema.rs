@@ -5,9 +5,10 @@ use crate::stores::sql::{
     Migrations, Migrator, SchemaVersion, SqlConnection, SqlValue, SystemTables, with_checksum,
 };
 
-pub(super) const MIGRATIONS: [&str; 2] = [
+pub(super) const MIGRATIONS: [&str; 3] = [
     include_str!("migrations/0001_initial.sql"),
     include_str!("migrations/0002_leases.sql"),
+    include_str!("migrations/0003_held_messages.sql"),
 ];
 
 /// The procedures that applications call, each with the statement that creates it. No migration does, because

@@ -275,11 +275,10 @@ impl ScriptStore for MySqlDatabase {
             topic.as_bytes(),
             messages.len() + 1
         );
-        let horizon = horizon_sql(&MySqlMessageSql, inbox.as_bytes().into());
-        // With literals, because each count would be another prepared statement.
-        let [select_rows, horizon] = [select_rows, horizon].map(|sql| statement!(filled(&sql)));
         let store = &self.inner.sql_store;
-        store.find_applied(messages.len(), select_rows, horizon).await
+        store
+            .find_applied(inbox, messages.len(), &filled(&select_rows))
+            .await
     }
 
     async fn terminate(&self, tag: u64) -> Result<bool, ResourceError> {

@@ -4,8 +4,8 @@
 use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::{Failure, MAX_READ_BYTES, Partitions, Queue, ReadRequest, RowId};
 use crate::stores::sql::{
-    MAX_BLOCKERS, MESSAGE_COLUMNS, MessageSql, ServerBound, SqlValue, Statement, duration_value, in_queue,
-    statement, unindexed,
+    BoundUse, MAX_BLOCKERS, MESSAGE_COLUMNS, MessageSql, ServerBound, SqlValue, Statement, duration_value,
+    in_queue, statement, unindexed,
 };
 
 /// Configures a connection for these statements. Each is planned once, perhaps while its table is empty, and the
@@ -79,6 +79,45 @@ impl MessageSql for PostgresMessageSql {
         statement!(format!("DELETE FROM {table} WHERE ?"), condition)
     }
 
+    fn has_failures(&self, queue: &Queue) -> Statement {
+        statement!(
+            "EXISTS (SELECT FROM synod_outbox WHERE ? AND (is_dead OR retry_at IS NOT NULL))",
+            in_queue(queue)
+        )
+    }
+
+    fn follows_no_failure(&self, queue: &Queue, policy: DeadLetterPolicy) -> Statement {
+        follows_none(
+            queue,
+            match policy {
+                DeadLetterPolicy::HoldKey => "(is_dead OR retry_at IS NOT NULL)",
+                DeadLetterPolicy::Skip => "retry_at IS NOT NULL",
+            },
+        )
+    }
+
+    fn follows_no_held_row(&self, queue: &Queue) -> Statement {
+        follows_none(queue, "is_held")
+    }
+
+    fn first_active_rows(&self, condition: Statement, max_count: usize) -> Statement {
+        statement!(
+            "SELECT sequence, id, message_key FROM synod_outbox WHERE ? ORDER BY deliver_at, sequence LIMIT ?",
+            condition,
+            max_count
+        )
+    }
+
+    fn first_held_rows(&self, queue: &Queue, keys: &[Vec<u8>], rows_per_key: usize) -> Statement {
+        statement!(
+            "SELECT held.* FROM unnest(?) AS item, LATERAL (SELECT sequence, id, message_key FROM synod_outbox \
+             WHERE ? AND is_held AND message_key = item ORDER BY sequence + 0 LIMIT ?) AS held",
+            SqlValue::Array(keys.iter().map(|key| key[..].into()).collect()),
+            in_queue(queue),
+            rows_per_key
+        )
+    }
+
     fn read(
         &self,
         queue: &Queue,
@@ -87,21 +126,18 @@ impl MessageSql for PostgresMessageSql {
         bound: Option<&ServerBound>,
         columns: Statement,
     ) -> Statement {
-        // The first subquery runs once, and usually makes the others unnecessary. Only the queue's index yields the
-        // order by `deliver_at`. `octet_length` does not fetch a large body.
+        // Only the queue's index yields the order by `deliver_at`. `octet_length` does not fetch a large body.
         statement!(
             format!(
                 "SELECT ? FROM (SELECT *, sum(octet_length(body)) OVER (ORDER BY deliver_at, sequence \
                  ROWS UNBOUNDED PRECEDING) AS total_bytes FROM (SELECT * FROM synod_outbox AS head WHERE ? AND sequence >= ? \
-                 AND (NOT EXISTS (SELECT FROM synod_outbox WHERE ? AND (is_dead OR retry_at IS NOT NULL)) \
-                 OR message_key = '' OR ?) ORDER BY deliver_at, sequence LIMIT ?) AS sendable) AS sized \
+                 AND ? ORDER BY deliver_at, sequence LIMIT ?) AS sendable) AS sized \
                  WHERE total_bytes - octet_length(body) < {MAX_READ_BYTES}"
             ),
             columns,
             is_candidate,
             start_sql(queue, bound),
-            in_queue(queue),
-            is_unblocked(queue, request.policy),
+            is_sendable(queue, request.policy),
             request.max_count
         )
     }
@@ -119,25 +155,31 @@ impl MessageSql for PostgresMessageSql {
         queue: &Queue,
         policy: DeadLetterPolicy,
         is_ready: Statement,
-        bound: Option<&ServerBound>,
+        bound: BoundUse<'_>,
     ) -> Statement {
-        // With too many blockers there is no bound, and any ready row is reported, which is cheaper.
+        let first = |known| {
+            statement!(
+                "coalesce((SELECT sequence FROM synod_outbox AS head WHERE ? AND sequence >= ? AND ? \
+                 ORDER BY deliver_at, sequence LIMIT 1), 0)",
+                is_ready,
+                start_sql(queue, known),
+                is_sendable(queue, policy)
+            )
+        };
+        let BoundUse::Advance(known) = bound else {
+            return statement!("SELECT ?, ''::text", first(None));
+        };
         statement!(
             format!(
-                "WITH found AS MATERIALIZED (SELECT ARRAY(?) AS blockers) \
-                 SELECT coalesce((SELECT sequence FROM synod_outbox AS head WHERE ? AND sequence >= ? \
-                 AND (cardinality(blockers) NOT BETWEEN 1 AND {MAX_BLOCKERS} OR message_key = '' OR ?) \
-                 ORDER BY deliver_at, sequence LIMIT 1), 0), \
-                 json_build_object('is_valid', ?, 'server', {SERVER}, 'last_sequence', last_sequence, 'blockers', blockers, \
+                "SELECT ?, \
+                 json_build_object('is_valid', ?, 'server', {SERVER}, 'last_sequence', last_sequence, 'blockers', ARRAY(?), \
                  'observed_at', (extract(epoch FROM statement_timestamp()) * 1000000)::bigint, \
                  'xip', ARRAY(SELECT pg_snapshot_xip(pg_current_snapshot())::text::bigint), 'xmax', xmax::text::bigint, \
-                 'next_xid', xmax::text::bigint + age(xmax::xid))::text FROM found, drawn"
+                 'next_xid', xmax::text::bigint + age(xmax::xid))::text FROM drawn"
             ),
-            blockers_sql(queue),
-            is_ready,
-            start_sql(queue, bound),
-            is_unblocked(queue, policy),
-            is_valid(bound)
+            first(known),
+            is_valid(known),
+            blockers_sql(queue)
         )
     }
 
@@ -168,7 +210,7 @@ impl MessageSql for PostgresMessageSql {
         // With `+ 0`, the list is the only index condition, whichever join the planner chooses.
         vec![statement!(
             "UPDATE synod_outbox SET attempt_count = attempts, failed_count = failures, retry_at = ?, \
-             is_dead = delay_ms < 0, reason = coalesce(nullif(new_reason, ''), reason) \
+             is_dead = delay_ms < 0, is_held = FALSE, reason = coalesce(nullif(new_reason, ''), reason) \
              FROM ? AS failed (row_sequence, row_id, attempts, failures, delay_ms, new_reason, requeues) \
              WHERE ? AND sequence + 0 = row_sequence AND id = row_id AND requeue_count = requeues AND ?",
             self.after(statement!("delay_ms")),
@@ -202,24 +244,26 @@ impl MessageSql for PostgresMessageSql {
     }
 }
 
-/// Returns the condition that the row `head` follows no blocked row of its key.
-fn is_unblocked(queue: &Queue, policy: DeadLetterPolicy) -> Statement {
+/// Like [`MessageSql::is_unblocked`]. Its first subqueries run once, and usually make the others unnecessary.
+fn is_sendable(queue: &Queue, policy: DeadLetterPolicy) -> Statement {
+    statement!(
+        "(NOT (? OR EXISTS (SELECT FROM synod_outbox WHERE ? AND is_held)) OR ?)",
+        PostgresMessageSql.has_failures(queue),
+        in_queue(queue),
+        PostgresMessageSql.is_unblocked(queue, policy)
+    )
+}
+
+/// Returns the condition that the row `head` follows no row of its key that meets the condition.
+fn follows_none(queue: &Queue, is_blocker: &str) -> Statement {
     // `+ 0` keeps the planner from searching the primary key.
-    let follows_none = |is_blocked: Statement| {
-        statement!(
-            "NOT EXISTS (SELECT FROM synod_outbox WHERE ? AND message_key = head.message_key AND ? \
-             AND sequence + 0 < head.sequence)",
-            in_queue(queue),
-            is_blocked
-        )
-    };
-    let follows_no_retry = follows_none(statement!("retry_at > ?", PostgresMessageSql.now()));
-    match policy {
-        DeadLetterPolicy::HoldKey => {
-            statement!("? AND ?", follows_none(statement!("is_dead")), follows_no_retry)
-        }
-        DeadLetterPolicy::Skip => follows_no_retry,
-    }
+    statement!(
+        format!(
+            "NOT EXISTS (SELECT FROM synod_outbox WHERE ? AND message_key = head.message_key AND {is_blocker} \
+             AND sequence + 0 < head.sequence)"
+        ),
+        in_queue(queue)
+    )
 }
 
 /// Returns the expression for [`ReadBound::start_in`](synod_participant_core::relay::ReadBound::start_in).
@@ -259,14 +303,27 @@ fn is_valid(known: Option<&ServerBound>) -> Statement {
 }
 
 /// Returns the query for [`QueueSnapshot::blockers`](synod_participant_core::relay::QueueSnapshot::blockers).
+///
+/// A key's first held row stands for all of them, since it blocks the others.
 fn blockers_sql(queue: &Queue) -> Statement {
+    let first_held_after = |key: &str| {
+        statement!(
+            format!(
+                "SELECT message_key, sequence FROM synod_outbox WHERE ? AND is_held AND message_key > {key} \
+                 ORDER BY message_key, sequence + 0 LIMIT 1"
+            ),
+            in_queue(queue)
+        )
+    };
     statement!(
         format!(
-            "SELECT 2 * sequence + is_dead::int FROM synod_outbox WHERE ? AND (is_dead OR retry_at IS NOT NULL) \
-             AND coalesce(retry_at > ?, TRUE) LIMIT {MAX_BLOCKERS} + 1"
+            "WITH RECURSIVE held AS ((?) UNION ALL SELECT next.* FROM held, LATERAL (?) AS next) \
+             SELECT 2 * sequence + is_dead::int FROM synod_outbox WHERE ? AND (is_dead OR retry_at IS NOT NULL) \
+             UNION ALL SELECT 2 * sequence FROM held LIMIT {MAX_BLOCKERS} + 1"
         ),
-        in_queue(queue),
-        PostgresMessageSql.now()
+        first_held_after("''"),
+        first_held_after("held.message_key"),
+        in_queue(queue)
     )
 }
 

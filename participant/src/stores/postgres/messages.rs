@@ -1,24 +1,20 @@
-//! Publishing, the inbox's transactions and fencing tokens on PostgreSQL.
+//! The dialect, the inbox's transactions and fencing tokens on PostgreSQL.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use sqlx::PgConnection;
-use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
+use synod_proto::ids::{FencingToken, UnixMillis};
 
 use super::message_sql::{PostgresMessageSql, unnest};
 use super::{Isolation, PostgresDatabase, PostgresTransaction, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
-use crate::outbox::store::sealed::Sealed;
-use crate::outbox::store::{OutboxStore, OutboxTables, Side, source_of};
-use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    DEDUP_TIME_COLUMNS, Dialect, MESSAGE_COLUMNS, PooledConnection, Replication as _, SqlConnection as _,
-    SqlOutboxTables, SqlValue, dedup_times_sql, escape_nul, horizon_sql, in_lock_order, is_on_side, prune,
-    published_values, statement, time_value, with_timeout, work_error,
+    DEDUP_TIME_COLUMNS, Dialect, PooledConnection, Replication as _, SqlConnection as _, SqlValue,
+    dedup_times_sql, escape_nul, horizon_sql, in_lock_order, prune, statement, time_value, with_timeout,
+    work_error,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
@@ -52,10 +48,6 @@ pub(super) static DIALECT: Dialect = Dialect {
 const FENCE_GRANTS: &str =
     "GRANT USAGE ON SCHEMA <schema> TO <role>; GRANT SELECT, INSERT, UPDATE ON synod_fence TO <role>";
 
-const PUBLISH_GRANTS: &str = "GRANT USAGE ON SCHEMA <schema> TO <role>; GRANT INSERT ON synod_outbox TO <role>; \
-     GRANT SELECT ON synod_outbox_subscription TO <role>; GRANT USAGE ON synod_outbox_sequence_seq TO <role>; \
-     GRANT EXECUTE ON FUNCTION synod_lock_key TO <role>";
-
 impl FencingStore for PostgresDatabase {
     async fn record_token(
         &self,
@@ -76,64 +68,6 @@ impl FencingStore for PostgresDatabase {
         let terminate_older = || termination::terminate_older_sql(&self.inner.options, name, token);
         let highest = store.await_fence(name, recording, terminate_older).await?;
         Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
-    }
-}
-
-impl Sealed for PostgresDatabase {}
-
-impl OutboxStore for PostgresDatabase {
-    fn outbox_tables(&self) -> Arc<dyn OutboxTables> {
-        Arc::new(SqlOutboxTables::new(self.inner.sql_store.clone()))
-    }
-
-    /// Runs one statement that leaves no session state, so it also works behind a pooler in transaction mode.
-    async fn publish(
-        &self,
-        tx: &mut PgConnection,
-        id: MessageId,
-        message: Message,
-    ) -> Result<(), PublishError> {
-        let store = &self.inner.sql_store;
-        let source = source_of(store.identity().resource);
-        let insert = statement!(
-            format!(
-                "INSERT INTO synod_outbox ({MESSAGE_COLUMNS}, deliver_at) SELECT consumer, ? \
-                 FROM (SELECT consumer FROM synod_outbox_subscription WHERE topic = ? AND ? ORDER BY consumer) AS consumers"
-            ),
-            published_values(
-                &PostgresMessageSql,
-                &source,
-                &id.to_string(),
-                &message,
-                message.body[..].into()
-            ),
-            &*message.topic,
-            is_on_side(Side::Outbox)
-        );
-        let publish = match message.key.is_empty() {
-            true => insert,
-            // The join draws the sequence numbers after the lock is granted.
-            false => statement!(
-                format!(
-                    "WITH held AS MATERIALIZED (SELECT synod_lock_key(?, ?, '{}') AS is_held) ?, held WHERE is_held",
-                    self.inner.transaction_sql.lock_timeout_ms
-                ),
-                &*message.topic,
-                &message.key[..],
-                insert
-            ),
-        };
-        let publish = |nonce: u64| vec![statement!("? RETURNING ?::bigint", publish, nonce)];
-        match store
-            .tables
-            .run_in_work(tx, PUBLISH_GRANTS, publish)
-            .await?
-            .rows
-            .len()
-        {
-            0 => Err(PublishError::NoRoute { topic: message.topic }),
-            _ => Ok(()),
-        }
     }
 }
 

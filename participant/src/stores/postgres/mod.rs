@@ -172,6 +172,7 @@ mod admin;
 mod barrier;
 mod catalog_privileges;
 mod driver;
+mod hints;
 mod lock_waits;
 mod message_sql;
 mod messages;
@@ -180,6 +181,7 @@ mod options;
 mod phase_one;
 mod phase_two;
 mod preflight;
+mod publish;
 mod role;
 mod schema;
 #[cfg(feature = "agent")]

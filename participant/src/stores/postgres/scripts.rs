@@ -3,7 +3,6 @@
 
 use synod_proto::ids::BranchId;
 
-use super::message_sql::PostgresMessageSql;
 use super::messages::DIALECT;
 use super::standbys::HAS_STANDBYS;
 use super::transaction_sql::{
@@ -18,7 +17,7 @@ use crate::stores::sql::scripts::{
 };
 use crate::stores::sql::{
     BranchName, ConnectionOwner, Enlistment, Replication as _, ReplicationError, SqlConnection as _,
-    SqlValue, horizon_sql, in_lock_order, statement, termination_delay_ms, time_value, with_timeout,
+    SqlValue, in_lock_order, termination_delay_ms, time_value, with_timeout,
 };
 
 /// Returns the query for the expressions that `synod_end_work` and the `begin` script evaluate.
@@ -37,7 +36,8 @@ fn unterminated(sql: &str) -> String {
 /// anything in a string, whatever the session's settings and the application's driver.
 fn text_literal(text: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b" \",-./:_{}".contains(&byte);
-    match text.bytes().all(is_plain) {
+    // Synod's own names are qualified with the schema wherever they occur in a statement.
+    match text.bytes().all(is_plain) && !text.contains("synod_") {
         true => format!("'{text}'"),
         false => DIALECT.fill("?", &[(DIALECT.name)(text)]),
     }
@@ -96,7 +96,7 @@ impl TransactionSql {
                     condition,
                     update,
                 } = BarrierSql::new(&DIALECT, barrier, id, row);
-                let owner = DIALECT.fill("?", &[(DIALECT.name)(barrier)]);
+                let owner = text_literal(barrier);
                 // See `read_horizon` for the second insert.
                 let lock = self.tables.sql(&format!(
                     "{insert} ON CONFLICT (barrier, id) DO UPDATE SET id = excluded.id; \
@@ -238,22 +238,18 @@ impl ScriptStore for PostgresDatabase {
         topic: &str,
         messages: &[MessageIdentity],
     ) -> Result<AppliedMessages, ResourceError> {
-        let column = |value: fn(&MessageIdentity) -> &str| {
-            SqlValue::Array(messages.iter().map(|message| value(message).into()).collect())
-        };
         // The limit keeps the subquery from becoming a join, and `|| ''` the planner from reading all rows of the inbox.
-        let select_rows = statement!(
-            "SELECT position - 1, digest FROM unnest(?, ?) WITH ORDINALITY AS given (id, source, position), \
+        let select_rows = format!(
+            "SELECT position - 1, digest FROM unnest({}, {}) WITH ORDINALITY AS given (id, source, position), \
              LATERAL (SELECT digest FROM synod_inbox WHERE id = given.id AND source = given.source \
-             AND topic = ? AND consumer || '' = ? LIMIT 1) AS applied",
-            column(|message| &message.id),
-            column(|message| &message.source),
-            topic,
-            inbox
+             AND topic = {} AND consumer || '' = {} LIMIT 1) AS applied",
+            array_literal("text", messages.iter().map(|message| &message.id)),
+            array_literal("text", messages.iter().map(|message| &message.source)),
+            text_literal(topic),
+            text_literal(inbox)
         );
-        let horizon = horizon_sql(&PostgresMessageSql, inbox.into());
         let store = &self.inner.sql_store;
-        store.find_applied(messages.len(), select_rows, horizon).await
+        store.find_applied(inbox, messages.len(), &select_rows).await
     }
 
     async fn terminate(&self, tag: u64) -> Result<bool, ResourceError> {

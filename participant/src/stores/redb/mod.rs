@@ -69,7 +69,7 @@ use ::redb::WriteTransaction;
 use bytes::Bytes;
 use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, UnixMillis};
 
-use crate::outbox::store::DeliveryRecorder;
+use crate::outbox::store::{DeliveryRecorder, Hints};
 use crate::resource::{
     Blocker, BranchContext, BranchState, DeliveryReporter, FencingStore, FinishResult, InDoubtBranch,
     PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
@@ -133,6 +133,7 @@ struct RedbInner {
     writer: RedbWriter,
     leases: Mutex<RelayLeases>,
     recorder: Arc<DeliveryRecorder>,
+    hints: Arc<Hints>,
 }
 
 impl RedbInner {
@@ -211,6 +212,7 @@ impl RedbDatabase {
                 writer,
                 leases: Mutex::default(),
                 recorder: Arc::default(),
+                hints: Arc::default(),
             }),
         })
     }

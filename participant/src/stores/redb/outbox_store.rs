@@ -21,7 +21,7 @@ use super::system_tables::{audit_log, millis};
 use super::{RedbDatabase, RedbTransaction};
 use crate::outbox::store::sealed::Sealed;
 use crate::outbox::store::{
-    AdminChange, AuditRecord, DeliveryRecorder, Failure, INBOX_PREFIX, MessageFilter, OutboxStore,
+    AdminChange, AuditRecord, DeliveryRecorder, Failure, Hints, INBOX_PREFIX, MessageFilter, OutboxStore,
     OutboxTables, Queue, QueueStatus, QueuedMessage, ReadRequest, RelayResults, RowId, Side, StoredMessage,
     lock_name, source_of,
 };
@@ -45,12 +45,7 @@ impl OutboxStore for RedbDatabase {
             let text = "the local transaction belongs to a different store than the outbox";
             return Err(PublishError::Invalid(text.into()));
         }
-        let queues = tables::subscriptions_to(self.snapshot()?.tx(), &message.topic);
-        let mut queues = queues.map_err(ResourceError::from)?;
-        queues.retain(|queue| !queue.consumer.starts_with(INBOX_PREFIX));
-        if queues.is_empty() {
-            return Err(PublishError::NoRoute { topic: message.topic });
-        }
+        let queues = self.queues_of(&message.topic)?;
         if !message.key.is_empty() {
             tx.lock_system_row(PUBLICATIONS, &lock_name(&message.topic, &message.key))
                 .await?;
@@ -61,6 +56,40 @@ impl OutboxStore for RedbDatabase {
         // Intents are applied in key order, which must be the order of publication.
         let intent_key = [&(tx.intent_count() as u64).to_be_bytes()[..], &id.0].concat();
         Ok(tx.put_system_row(PUBLICATIONS, &intent_key, publication).await?)
+    }
+
+    /// Does everything that can fail before it writes the first message.
+    async fn publish_many(
+        &self,
+        tx: &mut RedbTransaction,
+        messages: Vec<(MessageId, Message)>,
+    ) -> Result<(), PublishError> {
+        for topic in BTreeSet::from_iter(messages.iter().map(|(_, message)| &message.topic)) {
+            self.queues_of(topic)?;
+        }
+        let keyed = messages.iter().filter(|(_, message)| !message.key.is_empty());
+        for name in BTreeSet::from_iter(keyed.map(|(_, message)| lock_name(&message.topic, &message.key))) {
+            tx.lock_system_row(PUBLICATIONS, &name).await?;
+        }
+        for (id, message) in messages {
+            self.publish(tx, id, message).await?;
+        }
+        Ok(())
+    }
+}
+
+impl RedbDatabase {
+    /// Returns the queues that get a topic's messages, of which there is at least one.
+    fn queues_of(&self, topic: &str) -> Result<Vec<Queue>, PublishError> {
+        let queues = tables::subscriptions_to(self.snapshot()?.tx(), topic);
+        let mut queues = queues.map_err(ResourceError::from)?;
+        queues.retain(|queue| !queue.consumer.starts_with(INBOX_PREFIX));
+        match queues.is_empty() {
+            true => Err(PublishError::NoRoute {
+                topic: topic.to_owned(),
+            }),
+            false => Ok(queues),
+        }
     }
 }
 
@@ -116,6 +145,10 @@ impl RedbOutboxTables {
 
 #[tonic::async_trait]
 impl OutboxTables for RedbOutboxTables {
+    fn hints(&self) -> &Arc<Hints> {
+        &self.0.inner.hints
+    }
+
     fn recorder(&self) -> &Arc<DeliveryRecorder> {
         &self.0.inner.recorder
     }
@@ -228,6 +261,16 @@ impl OutboxTables for RedbOutboxTables {
         self.0
             .write_system_tables(move |tx, now| write::park(tx, &queue, messages, now))
             .await
+    }
+
+    async fn find_parked(&self, queue: &Queue, message: &Delivery) -> Result<Option<RowId>, ResourceError> {
+        let filter = MessageFilter::default()
+            .consumer(&queue.consumer)
+            .topic(&queue.topic)
+            .id(&message.id);
+        let mut listed = self.list(Side::Inbox, &filter).await?.into_iter();
+        let stored = listed.find(|stored| stored.source == message.source);
+        Ok(stored.map(|StoredMessage { sequence, id, .. }| RowId { sequence, id }))
     }
 
     async fn parked_keys(

@@ -175,6 +175,11 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
         current.is_some() && current == *lock(&self.verified_url)
     }
 
+    /// Returns the pool's options, which follow the URL and the primary.
+    pub(super) fn current_options(&self) -> C::Options {
+        (self.driver.without_tls_cache)(&self.pool.connect_options())
+    }
+
     pub(super) fn user_name(&self) -> String {
         lock(&self.user).name.clone()
     }
@@ -182,8 +187,7 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
     async fn try_log_in(&self, timeout: Duration) -> Result<C, sqlx::Error> {
         let read_at = Instant::now();
         let Some(url) = self.read_url().map_err(io::Error::other)? else {
-            let options = (self.driver.without_tls_cache)(&self.pool.connect_options());
-            return within_connect_timeout(timeout, C::connect_with(&options)).await;
+            return within_connect_timeout(timeout, C::connect_with(&self.current_options())).await;
         };
         let connection = match url.selects_primary {
             true => self.log_in_to_primary(url.hosts, timeout).await?,

@@ -15,13 +15,13 @@ use super::{
     CheckSettings, ConnectionPool, MessageSql, OpenMode, PooledConnection, QueryResult, Replication,
     SqlConnection, SqlValue, Statement, SystemTables, now, with_timeout,
 };
-use crate::outbox::store::{DeliveryRecorder, PollerSlot};
+use crate::outbox::store::{DeliveryRecorder, Hints, PollerSlot};
 use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
 use crate::stores::check_cluster_id;
 use crate::task_lease::{TaskLease, TaskLeases};
 
-/// Maximum number of connections for the outbox's tables and for pruning.
-pub(in crate::stores) const MESSAGING_CONNECTIONS: usize = 4;
+/// Maximum number of connections for the outbox's tables and for pruning, including the one that waits for hints.
+pub(in crate::stores) const MESSAGING_CONNECTIONS: usize = 5;
 
 /// The connection limits of a process in which the application runs no SQL.
 #[derive(Clone, Copy, Debug)]
@@ -120,6 +120,8 @@ pub(in crate::stores) trait SystemDatabase: Send + Sync {
 
     fn poller(&self) -> &PollerSlot;
 
+    fn hints(&self) -> &Arc<Hints>;
+
     fn leases(&self) -> &SqlLeases;
 
     /// See [`ResourceManager::task_lease`](crate::resource::ResourceManager::task_lease).
@@ -147,7 +149,7 @@ pub(in crate::stores) trait SystemDatabase: Send + Sync {
 pub(in crate::stores) struct SqlStore<C: Connection> {
     pub(in crate::stores) connections: Arc<ConnectionPool<C>>,
     pub(in crate::stores) tables: SystemTables,
-    messaging_connections: Arc<ConnectionPool<C>>,
+    pub(super) messaging_connections: Arc<ConnectionPool<C>>,
     server_check: Arc<ServerCheck<C>>,
     /// `None` if the server cannot tell what its replicas have.
     replication: Option<Arc<dyn Replication>>,
@@ -157,6 +159,7 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     pub(super) runtime: tokio::runtime::Handle,
     pub(super) deadline_task: Once,
     poller: PollerSlot,
+    hints: Arc<Hints>,
     leases: Arc<SqlLeases>,
     /// Unset in a tool, which must not leave its work to a service, and may have opened tables without leases.
     task_leases: OnceLock<Arc<TaskLeases>>,
@@ -200,6 +203,7 @@ where
             runtime: tokio::runtime::Handle::current(),
             deadline_task: Once::new(),
             poller: PollerSlot::default(),
+            hints: Arc::default(),
             recorder: Arc::default(),
         })
     }
@@ -266,30 +270,6 @@ where
     ) -> Result<QueryResult, ResourceError> {
         let mut connection = self.acquire().await?;
         let result = with_timeout(connection.run_script(self.in_transaction(select))).await;
-        self.finish_search(connection, result, is_found).await
-    }
-
-    /// Like [`find_commit`](Self::find_commit), on a connection for messages. It fails if the pool's last check has found the
-    /// server read-only, so that the application is given no work for it.
-    #[cfg(feature = "agent")]
-    pub(super) async fn find_inbox_commit(
-        &self,
-        select: Statement,
-        is_found: fn(&QueryResult) -> bool,
-    ) -> Result<QueryResult, ResourceError> {
-        let mut connection = self.messaging_connections.acquire().await?;
-        connection.access.require_writes()?;
-        let result = with_timeout(self.tables.run_each(&mut connection, vec![select])).await;
-        self.finish_search(connection, result, is_found).await
-    }
-
-    #[cfg(feature = "postgres")]
-    async fn finish_search(
-        &self,
-        mut connection: PooledConnection<C>,
-        result: Result<QueryResult, sqlx::Error>,
-        is_found: fn(&QueryResult) -> bool,
-    ) -> Result<QueryResult, ResourceError> {
         if let Some(replication) = &self.replication
             && result.as_ref().is_ok_and(is_found)
         {
@@ -328,6 +308,10 @@ where
 
     fn poller(&self) -> &PollerSlot {
         &self.poller
+    }
+
+    fn hints(&self) -> &Arc<Hints> {
+        &self.hints
     }
 
     fn leases(&self) -> &SqlLeases {

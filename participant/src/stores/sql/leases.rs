@@ -270,6 +270,14 @@ impl SqlLeases {
         self.run(statements.collect(), None).await.map(drop)
     }
 
+    /// Runs a statement of a [`HintChannel`](crate::outbox::store::HintChannel), which any process may need.
+    pub(in crate::stores) async fn run_hint(
+        &self,
+        statement: Statement,
+    ) -> Result<QueryResult, ResourceError> {
+        self.run(Vec::new(), Some(statement)).await
+    }
+
     /// Commits the changes, and then runs the query, in one round trip.
     async fn run(
         &self,

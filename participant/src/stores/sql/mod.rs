@@ -14,11 +14,13 @@ mod delete_by_key;
 mod foreign_branches;
 #[cfg(feature = "agent")]
 mod health;
+mod hint_connection;
 mod inbox;
 mod leases;
 mod lock_waits;
 mod outbox;
 mod outbox_rows;
+mod polls;
 mod pool;
 mod primary;
 mod probe;
@@ -37,6 +39,7 @@ mod steps;
 mod tables;
 mod termination;
 mod url;
+mod waiting_rows;
 mod work;
 
 pub(super) use barrier::{barrier_row, prune_barrier, state_name};
@@ -51,6 +54,7 @@ pub(super) use connector::{AfterConnect, Connector};
 pub(crate) use database::AgentLimits;
 pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
 pub(super) use foreign_branches::ForeignBranches;
+pub(super) use hint_connection::HINT_CHECK_INTERVAL;
 pub(super) use inbox::{DEDUP_TIME_COLUMNS, dedup_times_sql, horizon_sql, in_lock_order, prune};
 pub(crate) use lock_waits::BranchTag;
 pub(super) use lock_waits::{LockOwner, LockPoller, LockViews, ServerWait, local_session};
@@ -65,7 +69,7 @@ pub(super) use pool::{
 };
 #[cfg(feature = "postgres")]
 pub(super) use read_bound::MAX_BLOCKERS;
-pub(super) use read_bound::ServerBound;
+pub(super) use read_bound::{BoundUse, ServerBound};
 pub(super) use rebind::rebind;
 pub(super) use replication::Replication;
 #[cfg(feature = "postgres")]

@@ -1,7 +1,7 @@
 //! The outbox's tables in an SQL database. Each database's `0001_initial.sql` describes them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,27 +10,25 @@ use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{Gtid, ResourceId, Sequence};
 
 use super::outbox_rows::{
-    boolean, decode_count, decode_queue, decode_time, in_queue, in_state, is_on_side, is_one_of, park_sql,
-    queued_columns, queued_message, row_values, time_column,
+    boolean, decode_count, decode_queue, decode_row_id, decode_time, in_queue, in_state, is_on_side,
+    is_one_of, park_sql, queued_columns, queued_message, row_values, time_column,
 };
+use super::polls::Polls;
 use super::statement::unindexed;
+use super::waiting_rows::{is_ready, keys_of};
 use super::{
-    MessageSql, QueryResult, ServerBound, SqlValue, Statement, SystemDatabase, audit_log, gtid_hex,
-    statement, steps,
+    MessageSql, QueryResult, SqlValue, Statement, SystemDatabase, audit_log, gtid_hex, statement, steps,
 };
 use crate::outbox::store::{
-    AdminChange, AuditRecord, DeliveryRecorder, Failure, MAX_OPEN_TRIES, MemberChange, MessageFilter,
-    MessageState, OutboxTables, Partitions, PollerSlot, Queue, QueueOwnership, QueueStatus, QueuedMessage,
-    ReadRequest, RelayResults, RowId, STEPS_CONSUMER, Side, StoredMessage,
+    AdminChange, AuditRecord, DeliveryRecorder, Failure, HintChannel, Hints, MAX_OPEN_TRIES, MemberChange,
+    MessageFilter, MessageState, OutboxTables, Partitions, PollerSlot, Queue, QueueOwnership, QueueStatus,
+    QueuedMessage, ReadRequest, RelayResults, RowId, STEPS_CONSUMER, Side, StoredMessage,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery};
 use crate::resource::{ResourceError, TaskLease};
 
 /// Maximum number of rows that one statement names. MySQL allows 65,535 parameters.
 pub(super) const MAX_STATEMENT_ROWS: usize = 1024;
-
-/// Maximum number of queues that one statement polls.
-const MAX_POLLED_QUEUES: usize = 32;
 
 /// Maximum number of messages that one statement parks. Each count is a separate prepared statement.
 const MAX_PARK_ROWS: usize = 16;
@@ -41,17 +39,17 @@ const MAX_PARK_BYTES: usize = 1 << 20;
 pub(in crate::stores) struct SqlOutboxTables {
     database: Arc<dyn SystemDatabase>,
     sql: &'static dyn MessageSql,
-    /// Of the queues in the last poll. A queue's bound is therefore reset when its lease changes.
-    bounds: Mutex<BTreeMap<Queue, (DeadLetterPolicy, Arc<ServerBound>)>>,
+    hint_channel: Arc<dyn HintChannel>,
+    polls: Polls,
 }
 
 impl SqlOutboxTables {
-    pub(in crate::stores) fn new(database: Arc<dyn SystemDatabase>) -> Self {
-        let sql = database.dialect().messages;
+    pub(in crate::stores) fn new(database: Arc<impl SystemDatabase + HintChannel + 'static>) -> Self {
         Self {
+            sql: database.dialect().messages,
+            hint_channel: database.clone(),
+            polls: Polls::new(database.clone()),
             database,
-            sql,
-            bounds: Mutex::default(),
         }
     }
 
@@ -69,65 +67,13 @@ impl SqlOutboxTables {
         statement!(insert, self.database.leases().queue_values(queue))
     }
 
-    /// Returns the queue's bound, if it was found with this policy and is not too old.
-    fn bound(&self, queue: &Queue, policy: DeadLetterPolicy) -> Option<Arc<ServerBound>> {
-        let bounds = self.bounds.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = bounds
-            .get(queue)
-            .filter(|(known_policy, bound)| *known_policy == policy && !bound.is_expired());
-        known.map(|(_, bound)| bound.clone())
-    }
-
-    fn is_due(&self, queue: &Queue) -> Statement {
-        statement!(
-            "? AND is_dead = FALSE AND deliver_at <= ?",
-            in_queue(queue),
-            self.sql.now()
-        )
-    }
-
-    /// Returns the condition that a row of the queue is not scheduled, dead or waiting for a retry.
-    fn is_ready(&self, queue: &Queue) -> Statement {
-        statement!(
-            "? AND ? AND (retry_at IS NULL OR retry_at <= ?)",
-            in_queue(queue),
-            in_state(MessageState::Pending),
-            self.sql.now()
-        )
-    }
-
-    async fn release_due(&self, queue: &Queue) -> Result<(), ResourceError> {
-        let select = statement!(
-            format!(
-                "SELECT sequence, id FROM ? WHERE ? ORDER BY deliver_at, sequence LIMIT {MAX_STATEMENT_ROWS}"
-            ),
-            self.outbox("by_order"),
-            self.is_due(queue)
-        );
-        let due = self.run(select).await?.into_arrays().map(|[sequence, id]| RowId {
-            sequence: Sequence(sequence.integer()),
-            id: id.into_text(),
-        });
-        let is_scheduled = statement!("? AND ?", in_queue(queue), in_state(MessageState::Scheduled));
-        let release = self
-            .sql
-            .release(is_one_of(self.sql, &Vec::from_iter(due), is_scheduled));
-        self.database.run_messaging(release).await.map(drop)
-    }
-
-    async fn is_parked(&self, queue: &Queue, message: &Delivery) -> Result<bool, ResourceError> {
-        let select = statement!(
-            "SELECT sequence FROM ? WHERE ? AND ? AND message_key = ? AND ? AND id = ? AND source = ? AND body = ? LIMIT 1",
-            self.outbox("by_key"),
-            is_on_side(Side::Inbox),
-            in_queue(queue),
-            &message.key[..],
-            statement!(self.database.dialect().any_failure_state),
-            &*message.id,
-            &*message.source,
-            &message.body[..]
-        );
-        Ok(!self.database.run_confirmed(select).await?.rows.is_empty())
+    /// Releases the held rows of keys whose earlier rows have changed. A poll does it later if this fails.
+    async fn release_keys(&self, keys: BTreeMap<Queue, BTreeSet<Vec<u8>>>, policy: DeadLetterPolicy) {
+        for (queue, keys) in keys {
+            if let Err(error) = self.polls.waiting_rows(&queue, policy).release(keys).await {
+                tracing::debug!(%error, "cannot release held messages");
+            }
+        }
     }
 
     /// Adds the statistics of the rows to the queues, and adds the queues that have rows but no subscription.
@@ -179,6 +125,14 @@ impl SqlOutboxTables {
 impl OutboxTables for SqlOutboxTables {
     fn shared_poller(&self) -> Option<&PollerSlot> {
         Some(self.database.poller())
+    }
+
+    fn hints(&self) -> &Arc<Hints> {
+        self.database.hints()
+    }
+
+    fn hint_channel(&self) -> Option<&dyn HintChannel> {
+        Some(&*self.hint_channel)
     }
 
     fn recorder(&self) -> &Arc<DeliveryRecorder> {
@@ -259,66 +213,18 @@ impl OutboxTables for SqlOutboxTables {
     }
 
     async fn poll(&self, queues: &[(Queue, DeadLetterPolicy)]) -> Result<BTreeSet<Queue>, ResourceError> {
-        let (mut ready, mut bounds) = (BTreeSet::new(), BTreeMap::new());
-        for queues in queues.chunks(MAX_POLLED_QUEUES) {
-            if let Some(select) = self.sql.find_any_message(queues)
-                && self.run(select).await?.rows.is_empty()
-            {
-                continue;
-            }
-            let known = Vec::from_iter(queues.iter().map(|(queue, policy)| self.bound(queue, *policy)));
-            let selects = queues
-                .iter()
-                .zip(&known)
-                .enumerate()
-                .map(|(index, ((queue, policy), bound))| {
-                    statement!(
-                        format!(
-                            "SELECT {index}, EXISTS (SELECT 1 FROM ? WHERE ?), polled.* FROM (?) AS polled"
-                        ),
-                        self.outbox("by_order"),
-                        self.is_due(queue),
-                        self.sql
-                            .poll(queue, *policy, self.is_ready(queue), bound.as_deref())
-                    )
-                });
-            let mut rows: Vec<[_; 4]> = self
-                .run(statement!(
-                    "? ?",
-                    self.sql.poll_prefix(),
-                    Statement::join(" UNION ALL ", selects)
-                ))
-                .await?
-                .into_arrays()
-                .collect();
-            rows.sort_by_key(|[index, ..]| index.integer());
-            for (((queue, policy), known), [_, is_due, first, snapshot]) in queues.iter().zip(known).zip(rows)
-            {
-                let (is_due, first) = (
-                    is_due.integer() == 1,
-                    Some(Sequence(first.integer())).filter(|first| first.0 > 0),
-                );
-                // One queue's error must not hide the others.
-                if is_due && let Err(error) = self.release_due(queue).await {
-                    let Queue { consumer, topic } = queue;
-                    tracing::warn!(consumer, topic, %error, "cannot release the queue's due messages; retrying");
-                }
-                if is_due || first.is_some() {
-                    ready.insert(queue.clone());
-                }
-                let bound = ServerBound::advance(known, first, snapshot.text());
-                bounds.extend(bound.map(|bound| (queue.clone(), (*policy, bound))));
-            }
-        }
-        *self.bounds.lock().unwrap_or_else(PoisonError::into_inner) = bounds;
-        Ok(ready)
+        self.polls.poll(queues).await
     }
 
     async fn read(&self, queue: &Queue, request: &ReadRequest) -> Result<Vec<QueuedMessage>, ResourceError> {
+        self.polls
+            .waiting_rows(queue, request.policy)
+            .activate_due_retries()
+            .await?;
         let keys = vec![Vec::from_iter(
             request.excluded_keys.iter().map(|key| key[..].into()),
         )];
-        let mut is_candidate = self.is_ready(queue);
+        let mut is_candidate = is_ready(queue);
         for (column, excluded) in [
             ("message_key", keys),
             ("sequence, id", row_values(&request.excluded_rows)),
@@ -332,7 +238,11 @@ impl OutboxTables for SqlOutboxTables {
             let is_assigned = self.sql.is_in_partitions(request.partitions);
             is_candidate = statement!("? AND ?", is_candidate, is_assigned);
         }
-        let bound = self.bound(queue, request.policy);
+        let polled = self
+            .polls
+            .latest(queue)
+            .filter(|polled| polled.policy == request.policy);
+        let bound = polled.and_then(|polled| polled.bound());
         let select = self.sql.read(
             queue,
             request,
@@ -348,6 +258,16 @@ impl OutboxTables for SqlOutboxTables {
     }
 
     async fn write_results(&self, queue: &Queue, results: &RelayResults) -> Result<(), ResourceError> {
+        let polled = self.polls.latest(queue).unwrap_or_default();
+        let mut keys = BTreeMap::new();
+        if polled.has_held_rows {
+            let dead = results
+                .failed
+                .iter()
+                .filter(|(_, failure)| failure.retry_after.is_none());
+            let ended = results.delivered.iter().chain(dead.map(|(row, _)| row));
+            keys = keys_of(&*self.database, &Vec::from_iter(ended.cloned())).await?;
+        }
         for rows in results.delivered.chunks(MAX_STATEMENT_ROWS) {
             let is_delivered = is_one_of(self.sql, rows, in_queue(queue));
             self.run(self.sql.delete("synod_outbox", is_delivered)).await?;
@@ -357,6 +277,7 @@ impl OutboxTables for SqlOutboxTables {
             let record = self.sql.record_failures(failed, unindexed(is_pending));
             self.database.run_messaging(record).await?;
         }
+        self.release_keys(keys, polled.policy).await;
         Ok(())
     }
 
@@ -369,7 +290,7 @@ impl OutboxTables for SqlOutboxTables {
         for entry in messages {
             let message = &entry.0;
             let is_first = seen.insert((&message.source, &message.id, &message.key, &message.body));
-            if !is_first || self.is_parked(queue, message).await? {
+            if !is_first || self.find_parked(queue, message).await?.is_some() {
                 continue;
             }
             let is_full = batch.len() == MAX_PARK_ROWS || batch_bytes + message.byte_count() > MAX_PARK_BYTES;
@@ -389,6 +310,22 @@ impl OutboxTables for SqlOutboxTables {
                 .await?;
         }
         Ok(())
+    }
+
+    async fn find_parked(&self, queue: &Queue, message: &Delivery) -> Result<Option<RowId>, ResourceError> {
+        let select = statement!(
+            "SELECT sequence, id FROM ? WHERE ? AND ? AND message_key = ? AND ? AND id = ? AND source = ? AND body = ? LIMIT 1",
+            self.outbox("by_key"),
+            is_on_side(Side::Inbox),
+            in_queue(queue),
+            &message.key[..],
+            statement!(self.database.dialect().any_failure_state),
+            &*message.id,
+            &*message.source,
+            &message.body[..]
+        );
+        let found = self.database.run_confirmed(select).await?;
+        Ok(found.into_arrays().next().map(decode_row_id))
     }
 
     async fn parked_keys(
@@ -498,6 +435,10 @@ impl OutboxTables for SqlOutboxTables {
         audit_record: &str,
         deleted: &[PublishedMessage],
     ) -> Result<u64, ResourceError> {
+        let keys = match change {
+            AdminChange::Delete { rows, .. } => keys_of(&*self.database, rows).await?,
+            _ => BTreeMap::new(),
+        };
         let change = match change {
             AdminChange::Requeue { rows, force } => statement!(
                 "UPDATE ? SET is_dead = FALSE, is_forced = ?, attempt_count = 0, failed_count = 0, reason = NULL, \
@@ -516,6 +457,8 @@ impl OutboxTables for SqlOutboxTables {
             .sql
             .count_changes(change, audit_log::append_sql(self.sql, audit_record, deleted));
         let changed = self.database.run_messaging(statements).await?;
+        // The operator does not know the consumer's policy, and this one releases the fewest rows.
+        self.release_keys(keys, DeadLetterPolicy::HoldKey).await;
         Ok(changed.value().map_or(0, SqlValue::integer))
     }
 

@@ -145,6 +145,13 @@ pub(super) fn decode_count(value: &SqlValue) -> u32 {
     u32::try_from(value.integer()).unwrap_or(u32::MAX)
 }
 
+pub(super) fn decode_row_id([sequence, id]: [SqlValue; 2]) -> RowId {
+    RowId {
+        sequence: Sequence(sequence.integer()),
+        id: id.into_text(),
+    }
+}
+
 pub(super) fn decode_queue(consumer: SqlValue, topic: SqlValue) -> Queue {
     Queue {
         consumer: consumer.into_text(),

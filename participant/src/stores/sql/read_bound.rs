@@ -7,7 +7,7 @@ use serde::Deserialize;
 use synod_participant_core::relay::{QueueSnapshot, ReadBound};
 use synod_proto::ids::Sequence;
 
-/// A queue with more dead letters and waiting retries has no bound, because every read would have to check them all.
+/// A queue with more dead letters, retries and held keys has no bound, because every read would have to check them all.
 pub(in crate::stores) const MAX_BLOCKERS: usize = 1024;
 
 /// Limits the transactions that have begun since any has ended. Subtransactions can make them many.
@@ -25,6 +25,15 @@ pub(in crate::stores) struct ServerBound {
     /// Unix time in microseconds. A connection that is older proves that the server has not crashed since.
     pub(in crate::stores) observed_at: u64,
     expires_at: Instant,
+}
+
+/// What a poll does about its queue's bound.
+#[derive(Clone, Copy)]
+#[cfg_attr(not(feature = "postgres"), expect(dead_code))]
+pub(in crate::stores) enum BoundUse<'a> {
+    None,
+    /// It starts at the known bound, if there is one, and finds the next.
+    Advance(Option<&'a ServerBound>),
 }
 
 /// The result of a poll, as JSON.

@@ -9,7 +9,10 @@ use synod_participant_core::step::barrier::StepState;
 use synod_proto::ids::{BranchId, UnixMillis};
 
 pub(crate) use super::health::HealthCheck;
-use super::{Dialect, Enlistment, SqlConnection, SqlStore, Statement, horizon_sql, state_name, statement};
+use super::{
+    Dialect, Enlistment, SqlConnection, SqlStore, Statement, SystemDatabase as _, horizon_sql, state_name,
+    statement,
+};
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
 use crate::steps::barrier_store::BarrierRow;
@@ -174,18 +177,20 @@ impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
 where
     C::Options: Sync,
 {
-    /// See [`ScriptStore::find_applied`]. `select_rows` returns the index and the digest of each of the `count` messages
-    /// that has been applied, and `select_horizon` is the expression for the horizon.
+    /// See [`ScriptStore::find_applied`]. `select_rows` has no placeholders, and returns the index and the digest of each of
+    /// the `count` messages that has been applied.
     pub(in crate::stores) async fn find_applied(
         &self,
+        inbox: &str,
         count: usize,
-        select_rows: Statement,
-        select_horizon: Statement,
+        select_rows: &str,
     ) -> Result<AppliedMessages, ResourceError> {
-        let select = statement!("SELECT -1, ? UNION ALL ?", select_horizon, select_rows);
-        let found = self
-            .find_inbox_commit(select, |found| found.rows.len() > 1)
-            .await?;
+        self.require_writes().await?;
+        let dialect = self.dialect();
+        let horizon = horizon_sql(dialect.messages, (dialect.name)(inbox).into());
+        let horizon = dialect.fill(&horizon.sql, &horizon.values);
+        let select = format!("SELECT -1, {horizon} UNION ALL {select_rows}");
+        let found = self.find_commit(&select, |found| found.rows.len() > 1).await?;
         let mut applied = AppliedMessages {
             digests: vec![None; count],
             horizon: UnixMillis(0),

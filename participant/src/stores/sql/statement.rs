@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use synod_proto::ids::UnixMillis;
 
-use super::{ServerBound, SqlValue};
+use super::{BoundUse, ServerBound, SqlValue};
 use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::{Failure, Partitions, Queue, ReadRequest, RowId};
 
@@ -101,6 +101,21 @@ pub(in crate::stores) trait MessageSql: Sync {
     /// Returns a `DELETE` whose condition selects rows by primary key, and that locks no other rows.
     fn delete(&self, table: &str, condition: Statement) -> Statement;
 
+    /// Returns the condition that the queue has a dead letter or a retry.
+    fn has_failures(&self, queue: &Queue) -> Statement;
+
+    /// Returns the condition that the row `head` follows no retry of its key, and no dead letter that holds it back.
+    fn follows_no_failure(&self, queue: &Queue, policy: DeadLetterPolicy) -> Statement;
+
+    /// Returns the condition that the row `head` follows no [held](super::waiting_rows) row of its key.
+    fn follows_no_held_row(&self, queue: &Queue) -> Statement;
+
+    /// Returns a query for `sequence`, `id` and `message_key` of the first rows that are ready and meet the condition.
+    fn first_active_rows(&self, condition: Statement, max_count: usize) -> Statement;
+
+    /// Returns a query for the same columns of the first held rows of each key. `keys` is not empty.
+    fn first_held_rows(&self, queue: &Queue, keys: &[Vec<u8>], rows_per_key: usize) -> Statement;
+
     /// Returns the query of [`read`](crate::outbox::store::OutboxTables::read), in any row order. `is_candidate`
     /// selects the rows that may be sent unless their key is blocked.
     fn read(
@@ -123,13 +138,13 @@ pub(in crate::stores) trait MessageSql: Sync {
     }
 
     /// Returns a query for one row. It has the number of a message that may be sendable, or 0 if none is, and the text for
-    /// [`ServerBound::advance`], which is empty if the database has no bound.
+    /// [`ServerBound::advance`], which is empty if it has looked for no bound.
     fn poll(
         &self,
         queue: &Queue,
         policy: DeadLetterPolicy,
         is_ready: Statement,
-        bound: Option<&ServerBound>,
+        bound: BoundUse<'_>,
     ) -> Statement;
 
     /// Atomically replaces scheduled rows by unscheduled copies, numbered in order of due time.
@@ -151,6 +166,15 @@ pub(in crate::stores) trait MessageSql: Sync {
         rows: Vec<[SqlValue; 3]>,
         condition: Statement,
     ) -> Vec<Statement>;
+
+    /// Returns the condition that no earlier row of its key holds back the row `head`.
+    fn is_unblocked(&self, queue: &Queue, policy: DeadLetterPolicy) -> Statement {
+        statement!(
+            "(message_key = '' OR (? AND ?))",
+            self.follows_no_held_row(queue),
+            self.follows_no_failure(queue, policy)
+        )
+    }
 
     /// Converts milliseconds since the Unix epoch to a timestamp. See [`time_value`] for null.
     fn timestamp(&self, unix_ms: Statement) -> Statement {

@@ -9,6 +9,9 @@ mod faults;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "fixture.rs"]
 mod fixture;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "held.rs"]
+mod held;
 #[path = "procedures.rs"]
 mod procedures;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
@@ -30,6 +33,8 @@ const SCHEMA: &str = "";
 
 const PUBLISH: &str =
     "CALL synod_publish(?, ?, ?, ?, TIMESTAMP '1970-01-01 00:00:00' + INTERVAL ? * 1000 MICROSECOND)";
+
+const PUBLISH_MANY: &str = "CALL synod_publish_many(?)";
 
 const LOCK_TOPIC: &str = "CALL synod_lock_topic";
 

@@ -11,6 +11,9 @@ mod faults;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "fixture.rs"]
 mod fixture;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "held.rs"]
+mod held;
 #[path = "other_roles.rs"]
 mod other_roles;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
@@ -33,6 +36,8 @@ static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| PrivateServer::postgre
 const SCHEMA: &str = "synod.";
 
 const PUBLISH: &str = "SELECT synod.publish($1, $2, $3, $4::jsonb, to_timestamp($5::bigint / 1000.0))";
+
+const PUBLISH_MANY: &str = "SELECT synod.publish_many($1::text::jsonb)";
 
 const LOCK_TOPIC: &str = "SELECT synod.lock_topic";
 

@@ -1,16 +1,18 @@
 //! Publishing from SQL, compared with the library.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use base64::Engine as _;
+use serde_json::{Value, json};
 use sqlx::Connection as _;
 use synod::outbox::{Admin, Message, MessageFilter, Outbox, sink_fn};
 use synod::{MessageId, UnixMillis};
 use tokio::time::sleep;
 
 use super::fixture::{Database, connect, insert, run};
-use super::{CREATE_TRIGGER, Connection, INSERT_MANY_KEYS, LOCK_TOPIC, PUBLISH, SERVER, Store};
+use super::{CREATE_TRIGGER, Connection, INSERT_MANY_KEYS, LOCK_TOPIC, PUBLISH, PUBLISH_MANY, SERVER, Store};
 use crate::messages::{TOPIC, consumer};
 
 #[derive(Clone, Debug, Default)]
@@ -20,6 +22,51 @@ struct Case {
     body: Vec<u8>,
     headers: BTreeMap<String, String>,
     due_ms: Option<u64>,
+}
+
+impl Case {
+    fn keyed(topic: &str, key: impl ToString, body: impl ToString) -> Self {
+        Self {
+            topic: topic.into(),
+            key: key.to_string(),
+            body: body.to_string().into(),
+            ..Self::default()
+        }
+    }
+
+    fn message(&self) -> Message {
+        let message = Message::new(&self.topic, self.body.clone()).key(&self.key);
+        let message = self
+            .headers
+            .iter()
+            .fold(message, |message, (name, value)| message.header(name, value));
+        self.due_ms
+            .into_iter()
+            .fold(message, |message, ms| message.deliver_at(UnixMillis(ms)))
+    }
+
+    /// Returns its element in the argument of `publish_many`.
+    fn element(&self) -> Value {
+        let body = base64::engine::general_purpose::STANDARD.encode(&self.body);
+        let mut element =
+            json!({ "topic": self.topic, "key": self.key, "body": body, "headers": self.headers });
+        match self.due_ms {
+            None => {}
+            Some(LAST_DUE_MS) => element["deliver_at"] = "9998-12-31 23:59:59.999000".into(),
+            Some(_) => element["deliver_at"] = "9999-01-01 00:00:00.000000".into(),
+        }
+        element
+    }
+}
+
+const LAST_DUE_MS: u64 = 253_370_764_799_999;
+
+/// The ways to publish.
+#[derive(Clone, Copy, Debug)]
+enum Interface {
+    Sql,
+    SqlMany,
+    LibraryMany,
 }
 
 fn cases() -> Vec<Case> {
@@ -47,7 +94,7 @@ fn cases() -> Vec<Case> {
                     .map(|name| (name.to_string(), String::new()))
                     .collect();
             }),
-            case(&|case| case.due_ms = Some(253_370_764_799_999 + extra as u64)),
+            case(&|case| case.due_ms = Some(LAST_DUE_MS + extra as u64)),
         ]);
     }
     for name in [
@@ -81,6 +128,33 @@ pub(super) async fn open() -> (Database, Outbox<Store>, String) {
     (orders, outbox.open_without_relay().await.unwrap(), owner_url)
 }
 
+impl Interface {
+    /// Returns the error's message.
+    async fn publish(
+        self,
+        outbox: &Outbox<Store>,
+        tx: &mut Connection,
+        cases: &[Case],
+    ) -> Result<(), String> {
+        let published = match self {
+            Self::Sql => publish_in_sql(tx, &cases[0]).await,
+            Self::SqlMany => {
+                let messages = Value::from_iter(cases.iter().map(Case::element)).to_string();
+                sqlx::query(PUBLISH_MANY)
+                    .bind(messages)
+                    .execute(tx)
+                    .await
+                    .map(drop)
+            }
+            Self::LibraryMany => {
+                let published = outbox.publish_many(tx, cases.iter().map(Case::message)).await;
+                return published.map(drop).map_err(|error| error.to_string());
+            }
+        };
+        published.map_err(|error| error.as_database_error().unwrap().message().to_owned())
+    }
+}
+
 async fn publish_in_sql(tx: &mut Connection, case: &Case) -> Result<(), sqlx::Error> {
     let query = sqlx::query(PUBLISH)
         .bind(&case.topic)
@@ -99,31 +173,30 @@ async fn sql_and_the_library_store_the_same_messages_and_raise_the_same_errors()
     let (orders, outbox, owner_url) = open().await;
     let (admin, mut connection) = (Admin::outbox(&orders.store), connect(&owner_url).await);
     let mut filter = MessageFilter::default();
-    for case in cases() {
-        let mut message = Message::new(&case.topic, case.body.clone()).key(&case.key);
-        message = case
-            .headers
-            .iter()
-            .fold(message, |message, (name, value)| message.header(name, value));
-        message = case
-            .due_ms
-            .into_iter()
-            .fold(message, |message, ms| message.deliver_at(UnixMillis(ms)));
+    let interfaces = [Interface::Sql, Interface::SqlMany, Interface::LibraryMany];
+    for (case, interface) in cases()
+        .iter()
+        .flat_map(|case| interfaces.map(|interface| (case, interface)))
+    {
         let mut tx = connection.begin().await.unwrap();
         let results = (
-            outbox.publish(&mut tx, message).await,
-            publish_in_sql(&mut tx, &case).await,
+            outbox.publish(&mut tx, case.message()).await,
+            interface
+                .publish(&outbox, &mut tx, std::slice::from_ref(case))
+                .await,
         );
         match results {
             (Ok(_), Ok(())) => tx.commit().await.unwrap(),
-            (Err(expected), Err(sqlx::Error::Database(found))) => {
+            (Err(expected), Err(found)) => {
                 // MySQL cuts a message to 128 characters, and only the library has a time in milliseconds.
-                let is_same = expected.to_string().starts_with(found.message())
-                    || found.message().starts_with("the due time");
-                assert!(is_same, "{expected} / {found}");
+                let is_same = expected.to_string().starts_with(&found) || found.starts_with("the due time");
+                assert!(is_same, "{interface:?}: {expected} / {found}");
                 continue;
             }
-            results => panic!("{results:?} for {:?} {:?}", case.topic, case.headers),
+            results => panic!(
+                "{interface:?}: {results:?} for {:?} {:?}",
+                case.topic, case.headers
+            ),
         }
         let rows = admin.list(&filter).await.unwrap();
         assert_eq!((rows.len(), rows[0].state), (4, rows[3].state));
@@ -134,6 +207,85 @@ async fn sql_and_the_library_store_the_same_messages_and_raise_the_same_errors()
         assert!(sql.time.unwrap().0.abs_diff(library.time.unwrap().0) < 60_000);
         (sql.id, sql.time) = (library.id.clone(), library.time);
         assert_eq!(sql, library);
+    }
+}
+
+#[tokio::test]
+async fn many_messages_are_published_in_order_or_not_at_all() {
+    let (orders, outbox, owner_url) = open().await;
+    let (admin, mut connection) = (Admin::outbox(&orders.store), connect(&owner_url).await);
+    let mut filter = MessageFilter::default().consumer("mail").max_count(1000);
+    for interface in [Interface::SqlMany, Interface::LibraryMany] {
+        for key_count in [3, 600] {
+            let topic_of = |number: usize| [TOPIC, "␀0 ü"][usize::from(number.is_multiple_of(20))];
+            let case = |number| Case::keyed(topic_of(number), number % key_count, "x".repeat(number));
+            let mut cases = Vec::from_iter((0..700).map(case));
+            let mut tx = connection.begin().await.unwrap();
+            interface.publish(&outbox, &mut tx, &cases).await.unwrap();
+            tx.commit().await.unwrap();
+
+            cases.push(Case::keyed("unrouted", "", ""));
+            let mut tx = connection.begin().await.unwrap();
+            let error = interface.publish(&outbox, &mut tx, &cases).await.unwrap_err();
+            assert!(
+                error.contains("no consumer subscribes to the topic `unrouted`"),
+                "{error}"
+            );
+            tx.commit().await.unwrap();
+
+            let rows = admin.list(&filter).await.unwrap();
+            filter.after = rows.last().unwrap().sequence;
+            assert_eq!(BTreeSet::from_iter(rows.iter().map(|row| &row.id)).len(), 700);
+            for topic in [TOPIC, "␀0 ü"] {
+                let stored = rows
+                    .iter()
+                    .filter(|row| row.queue.topic == topic)
+                    .map(|row| row.body_bytes);
+                let expected = (0..700)
+                    .filter(|number| topic_of(*number) == topic)
+                    .map(|number| number as u64);
+                assert!(stored.eq(expected), "{interface:?} with {key_count} keys");
+            }
+        }
+    }
+}
+
+/// Each key is locked against a single publish, and two calls with the keys in opposite orders do not deadlock.
+#[tokio::test(flavor = "multi_thread")]
+async fn h4_publishing_many_messages_locks_their_keys() {
+    let (_orders, outbox, owner_url) = open().await;
+    for interface in [Interface::SqlMany, Interface::LibraryMany] {
+        for key_count in [20, 600] {
+            let cases = Vec::from_iter((0..key_count).map(|key| Case::keyed(TOPIC, key, "")));
+            let (mut first, mut second) = (connect(&owner_url).await, connect(&owner_url).await);
+            let mut tx = first.begin().await.unwrap();
+            interface.publish(&outbox, &mut tx, &cases).await.unwrap();
+            let mut waiting = second.begin().await.unwrap();
+            let commit = async {
+                sleep(Duration::from_millis(100)).await;
+                let began_at = Instant::now();
+                tx.commit().await.unwrap();
+                began_at
+            };
+            let publish = async {
+                publish_in_sql(&mut waiting, &cases[7]).await.unwrap();
+                Instant::now()
+            };
+            let (commit_began_at, published_at) = tokio::join!(commit, publish);
+            assert!(
+                published_at > commit_began_at,
+                "{interface:?} with {key_count} keys"
+            );
+            waiting.commit().await.unwrap();
+
+            let reversed = Vec::from_iter(cases.iter().rev().cloned());
+            let publish = async |connection: &mut Connection, cases| {
+                let mut tx = connection.begin().await.unwrap();
+                interface.publish(&outbox, &mut tx, cases).await.unwrap();
+                tx.commit().await.unwrap();
+            };
+            tokio::join!(publish(&mut first, &cases), publish(&mut second, &reversed));
+        }
     }
 }
 
