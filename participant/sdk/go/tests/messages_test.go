@@ -22,6 +22,7 @@ import (
 
 	"synod-tests/internal"
 	"synod.example/synod"
+	"synod.example/synod/synodmysql"
 	"synod.example/synod/synodsql"
 	"synod.example/synod/synodtest"
 )
@@ -249,9 +250,13 @@ func TestWorkerTakesOneRequestPerMessage(t *testing.T) {
 	for _, library := range libraries[:3] {
 		t.Run(library.name, func(t *testing.T) {
 			f := newFixture(t, library.driver)
+			if f.engine == synod.MySQL {
+				// Unlike MariaDB, MySQL returns a receipt only with these.
+				f.pool = internal.Must(synodmysql.Register(internal.DSN(urls[f.engine])+"?multiStatements=true", "mysql"))
+				t.Cleanup(func() { f.pool.Close() })
+			}
 			requests := make(chan message, 100)
 			f.client = f.proxiedClient(func(request, reply message) []message {
-				// The reply to the last message's `end` is therefore not awaited.
 				if reply["messages"] != nil || request["op"] == "branch" {
 					requests <- request
 				}
