@@ -115,6 +115,9 @@ pub(crate) async fn compare(args: &MessagesArgs) -> Result<(), ComparisonError> 
     if args.paths.older.is_some() {
         return Err("this comparison does not support --older; run it in a checkout of that commit".into());
     }
+    if args.workloads.contains(&Workload::Kafka) && !cfg!(feature = "kafka") {
+        return Err("this build has no Kafka; add `--features synod-benchmarks/kafka,synod-cli/full`".into());
+    }
     let programs = args.programs()?;
     let (build, _) = Build::start_current_and_older(&args.paths).await?;
     let mut report = MessagesReport(

@@ -10,6 +10,8 @@ use crate::sdk_setup::{Build, ServerKind};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use synod_conformance::PrivateServer;
+#[cfg(feature = "kafka")]
+use synod_integration::kafka_broker::KafkaBroker;
 use synod_processes::process::ReservedPort;
 use tokio::time::sleep;
 
@@ -174,9 +176,13 @@ impl<'a> Workloads<'a> {
                     .await?,
             );
         }
-        let kafka = self.selects(Workload::Kafka).then(start_kafka).transpose()?;
-        if let Some((url, _broker)) = &kafka {
-            contenders.push(self.other_service("kafka", url, url).await?);
+        #[cfg(feature = "kafka")]
+        let broker = self.selects(Workload::Kafka).then(KafkaBroker::start);
+        #[cfg(feature = "kafka")]
+        if let Some(broker) = &broker {
+            broker.create_topic("kafka", 12);
+            let url = format!("kafka://{}", broker.address());
+            contenders.push(self.other_service("kafka", &url, &url).await?);
         }
 
         // The other servers are several times slower.
@@ -488,18 +494,4 @@ async fn latencies_ms(
     }
     latencies.sort_unstable_by(f64::total_cmp);
     Ok(latencies)
-}
-
-/// Starts a broker with the topic `kafka`. Returns its URL for an agent, and the broker.
-#[cfg(feature = "kafka")]
-#[expect(clippy::unnecessary_wraps, reason = "it fails in a build without Kafka")]
-fn start_kafka() -> Result<(String, impl Sized), ComparisonError> {
-    let broker = synod_integration::kafka_broker::KafkaBroker::start();
-    broker.create_topic("kafka", 12);
-    Ok((format!("kafka://{}", broker.address()), broker))
-}
-
-#[cfg(not(feature = "kafka"))]
-fn start_kafka() -> Result<(String, ()), ComparisonError> {
-    Err("this build has no Kafka; add `--features synod-benchmarks/kafka,synod-cli/full`".into())
 }
