@@ -47,8 +47,8 @@ pub(super) struct Workloads<'a> {
     aged: Database,
     /// The baseline of the aged one, and the sender's database when messages go to another service.
     empty: Database,
-    /// River's own, on the same server.
-    river: Database,
+    /// The database of River and pgqueuer, on the same server.
+    peers: Database,
     server: PrivateServer,
 }
 
@@ -67,7 +67,7 @@ impl<'a> Workloads<'a> {
             kind,
             aged: Database::create(kind, &server, "aged").await?,
             empty: Database::create(kind, &server, "empty_history").await?,
-            river: Database::create(kind, &server, "river").await?,
+            peers: Database::create(kind, &server, "peers").await?,
             server,
         };
         let started_at = Instant::now();
@@ -94,8 +94,8 @@ impl<'a> Workloads<'a> {
         if self.needs_river() {
             let mut river = self.river().start(self.build).await?;
             river.run("publish", ONE_MESSAGE).await?;
-            self.river.await_empty(Queue::River).await?;
-            self.river.add_river_rows(count).await?;
+            self.peers.await_empty(Queue::River).await?;
+            self.peers.add_river_rows(count).await?;
         }
         self.aged.checkpoint().await
     }
@@ -107,7 +107,7 @@ impl<'a> Workloads<'a> {
             aged.expect_rows(&aged.table("synod_barrier"), count).await?;
         }
         if self.needs_river() {
-            self.river.expect_rows("river_job", count).await?;
+            self.peers.expect_rows("river_job", count).await?;
         }
         aged.expect_rows(&aged.table("synod_inbox"), count).await
     }
@@ -165,7 +165,7 @@ impl<'a> Workloads<'a> {
             .iter()
             .any(|contender| contender.name.starts_with("python"));
         if let Some(program) = self.programs.get("pgqueuer").filter(|_| has_python) {
-            let config = ServiceConfig::new(program, &self.aged, "pgqueuer").with_peer(Queue::Pgqueuer);
+            let config = ServiceConfig::new(program, &self.peers, "pgqueuer").with_peer(Queue::Pgqueuer);
             contenders.push(self.contender("pgqueuer", config).await?);
         }
         if self.selects(Workload::Http) {
@@ -446,7 +446,7 @@ impl<'a> Workloads<'a> {
     }
 
     fn river(&self) -> ServiceConfig<'_> {
-        ServiceConfig::new(&self.programs["go"], &self.river, "river").with_peer(Queue::River)
+        ServiceConfig::new(&self.programs["go"], &self.peers, "river").with_peer(Queue::River)
     }
 
     fn backlog_divided_by(&self, divisor: u32) -> Messages {
