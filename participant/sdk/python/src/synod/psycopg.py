@@ -29,6 +29,9 @@ from .integration import (
 
 __all__ = ["async_enlist", "async_publish", "async_publish_many", "enlist", "publish", "publish_many", "register"]
 
+# The name at the agent of the database of each connection that a registered pool has lent.
+_database_names: weakref.WeakKeyDictionary[object, str | None] = weakref.WeakKeyDictionary()
+
 
 def register(pool: ConnectionPool[Any] | AsyncConnectionPool[Any], *, database: str | None = None) -> None:
     """Register a pool, once, at startup. Inside a scope, it can then be used only through `enlist` or in `outside`.
@@ -98,7 +101,7 @@ async def _publish(conn: Any, expected: type, publication: Publication) -> None:
     sql, values = publication.statement("postgres", "%({})s")
     await _maybe_await(conn.execute(sql.encode(), values))
     pooled = conn._branch.conn if isinstance(conn, _Handle) else conn
-    publication.send_hint(getattr(pooled, "_synod_database_name", None))
+    publication.send_hint(_database_names.get(pooled))
 
 
 def _check_publisher(conn: object, expected: type) -> None:
@@ -176,7 +179,7 @@ class _RegisteredPool(Database["_PsycopgBranch"]):
                 return type(conn).wait(conn, *args, **kwargs)
 
         conn.wait = wait
-        conn._synod_database_name = self.name
+        _database_names[conn] = self.name
         return conn
 
 
