@@ -16,6 +16,10 @@ from ._io import Blocking, run
 
 # After a reply, topics are collected for this long, which limits the rate of requests.
 COLLECTION_DELAY = 0.005
+# A request takes the GIL from the publishers several times. So if there were this many publishes during that delay, the
+# sender waits longer. The relay is still polling at short intervals after the previous hint.
+BUSY_PUBLISH_COUNT = 4
+BUSY_DELAY = 0.035
 PAUSE_AFTER_FAILURE = 1.0
 MAX_TOPICS_PER_REQUEST = 256
 
@@ -58,6 +62,8 @@ class _Sender:
         # The client, if there is a scope, the database and the topic. `add` and `pop` are atomic.
         self._pending: set[tuple[Agent | None, str | None, str]] = set()
         self._has_pending = threading.Event()
+        # An estimate is enough, so this has no lock.
+        self._publish_count = 0
         # The first publish acquires this, and never releases it.
         self._start_lock = threading.Lock()
         self._default_client = Agent(Blocking(), None, None)
@@ -65,6 +71,7 @@ class _Sender:
 
     def add(self, client: Agent | None, database: str | None, topic: str) -> None:
         self._pending.add((client, database, topic))
+        self._publish_count += 1
         if self._has_pending.is_set():
             return
         self._has_pending.set()
@@ -77,7 +84,10 @@ class _Sender:
         while self._has_pending.wait():
             self._has_pending.clear()
             self._send_pending()
+            self._publish_count = 0
             time.sleep(COLLECTION_DELAY)
+            if self._publish_count >= BUSY_PUBLISH_COUNT:
+                time.sleep(BUSY_DELAY)
 
     def _send_pending(self) -> None:
         clients = [client for reference in _clients.copy() if (client := reference())] or [self._default_client]

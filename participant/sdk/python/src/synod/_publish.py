@@ -74,9 +74,8 @@ class Publication:
 
     def send_hint(self, database: str | None) -> None:
         """Wake the relay, in the background. `database` is the name at the agent, if it is known."""
-        for topic, _, options in self._messages:
-            if not options.get("deliver_at"):
-                send_hint(topic, database)
+        for topic in {topic for topic, _, options in self._messages if not options.get("deliver_at")}:
+            send_hint(topic, database)
 
     def record(self, replacement: StandIn) -> Callable[[], None]:
         """Record all messages or none. Call the result if their local transaction or savepoint rolls back."""
