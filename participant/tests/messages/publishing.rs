@@ -240,3 +240,24 @@ async fn h6_subscriptions_persist_and_each_process_relays_its_own() {
     publisher.wait_until_empty().await;
     assert_eq!(delivered(), ["1 2 3", "1", "2 3", ""]);
 }
+
+#[tokio::test]
+async fn many_messages_are_published_in_order_or_not_at_all() {
+    let sink = RecordingSink::new(|_| Ok(()));
+    let (orders, _relay) = Sender::start(consumer("billing", sink.clone())).await;
+    let mut tx = orders.store.begin_local().unwrap();
+    let unrouted = [message("a", "lost"), Message::new(OTHER_TOPIC, "")];
+    let published = orders.outbox.publish_many(&mut tx, unrouted).await;
+    assert!(
+        matches!(published, Err(PublishError::NoRoute { .. })),
+        "{published:?}"
+    );
+    let messages = [message("a", "1"), message("b", "2"), message("a", "3")];
+    assert_eq!(
+        orders.outbox.publish_many(&mut tx, messages).await.unwrap().len(),
+        3
+    );
+    tx.commit().await.unwrap();
+    orders.wait_until_empty().await;
+    assert_eq!([sink.delivered("a"), sink.delivered("b")], ["1 3", "2"]);
+}

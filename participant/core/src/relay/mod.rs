@@ -83,6 +83,11 @@ const MAX_LINGER: Duration = Duration::from_millis(40);
 /// Limits the pause after a slow read. A read also seems slow if the process or the database was paused.
 const MAX_READ_PAUSE: Duration = Duration::from_secs(5);
 
+/// A read past the keys in flight steps over their whole backlog. If that takes this long, the next such read waits
+/// [`READ_PAST_PAUSE_FACTOR`] times as long, so that one busy key does not keep the database scanning.
+const SLOW_READ_PAST: Duration = Duration::from_millis(10);
+const READ_PAST_PAUSE_FACTOR: u32 = 8;
+
 /// The backoff after a failed [`Operation`].
 const INITIAL_OPERATION_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_OPERATION_BACKOFF: Duration = Duration::from_secs(2);
@@ -157,6 +162,8 @@ pub struct Relay {
     read_at: Option<Timestamp>,
     /// Limits the rate of reads, whatever `read_at` says.
     earliest_read_at: Timestamp,
+    /// Limits it further while runs are in flight.
+    earliest_read_past_at: Timestamp,
     poll_interval: Duration,
 }
 
@@ -254,6 +261,7 @@ impl Relay {
             read_ahead: ReadAhead::Off,
             read_at: Some(now),
             earliest_read_at: now,
+            earliest_read_past_at: now,
             poll_interval: MIN_POLL_INTERVAL,
         }
     }
@@ -370,6 +378,9 @@ impl Relay {
         let read_at = self
             .read_at
             .filter(|_| self.waiting.is_empty() && self.has_capacity())?;
+        if !self.in_flight.is_empty() {
+            at = at.max(self.earliest_read_past_at);
+        }
         Some(at.max(read_at).max(self.earliest_read_at))
     }
 
@@ -498,10 +509,7 @@ impl Relay {
             return self.read_by(now);
         }
         if !is_full {
-            // A read is slow if it steps over many blocked or deleted rows. Spend at most half the time on that.
-            let others = u32::try_from(messages.len().saturating_sub(1)).unwrap_or(u32::MAX);
-            let linger = LINGER_PER_MESSAGE.saturating_mul(others).min(MAX_LINGER);
-            self.pause_reads(now, now.duration_since(started_at).clamp(linger, MAX_READ_PAUSE));
+            self.pause_after_partial_read(now, now.duration_since(started_at), messages.len());
         }
         if messages.is_empty() {
             self.poll_interval = self.poll_interval.saturating_mul(2);
@@ -662,6 +670,20 @@ impl Relay {
 
     fn read_by(&mut self, at: Timestamp) {
         self.read_at = Some(self.read_at.map_or(at, |planned| planned.min(at)));
+    }
+
+    fn pause_after_partial_read(&mut self, now: Timestamp, duration: Duration, message_count: usize) {
+        let others = u32::try_from(message_count.saturating_sub(1)).unwrap_or(u32::MAX);
+        let linger = LINGER_PER_MESSAGE.saturating_mul(others).min(MAX_LINGER);
+        if duration >= SLOW_READ_PAST && !self.in_flight.is_empty() {
+            let pause = duration
+                .saturating_mul(READ_PAST_PAUSE_FACTOR)
+                .min(MAX_READ_PAUSE);
+            self.earliest_read_past_at = now.plus_duration(pause);
+            return self.pause_reads(now, linger);
+        }
+        // A read is slow if it steps over many blocked or deleted rows. Spend at most half the time on that.
+        self.pause_reads(now, duration.clamp(linger, MAX_READ_PAUSE));
     }
 
     fn pause_reads(&mut self, now: Timestamp, pause: Duration) {

@@ -217,6 +217,27 @@ fn h9_slow_key_is_excluded_from_reads_instead_of_awaited() {
 }
 
 #[test]
+fn slow_read_past_a_busy_key_delays_only_further_reads_past_it() {
+    let mut driver = warm();
+    driver.read(messages(&["busy"]));
+    driver.runs();
+    assert!(matches!(driver.operation(), Operation::Read(request) if request.excluded_keys == ["busy"]));
+    driver.now = driver.now.plus_duration(Duration::from_millis(100));
+    driver.relay.on_read(driver.now, Vec::new());
+    driver.relay.on_ready(driver.now);
+    let read_at = driver.now;
+    assert_eq!(
+        driver.relay.next_timeout(),
+        Some(read_at.plus_duration(Duration::from_millis(800)))
+    );
+
+    driver.finish(1, Ok(()));
+    assert_eq!(driver.write_results(), "1 delivered");
+    driver.read(Vec::new());
+    assert_eq!(driver.now, read_at);
+}
+
+#[test]
 fn h10_messages_that_were_read_ahead_are_sent_only_if_the_round_before_has_succeeded() {
     for (result, expected) in [
         (Ok(()), vec![vec![3]]),

@@ -2,6 +2,7 @@
 
 mod checksums;
 mod deployment;
+mod earlier_versions;
 mod recovery;
 mod upgrade;
 
