@@ -4,7 +4,7 @@
 //! connection through the subscriptions, and interrupts it with `KILL QUERY`. So a hint has no topic, and only reaches a
 //! process whose connections the sender may kill.
 
-use sqlx::{Connection as _, MySqlConnection};
+use sqlx::{ConnectOptions as _, Connection as _, MySqlConnection};
 use tokio::time::timeout;
 
 use super::error_number;
@@ -44,7 +44,8 @@ impl HintChannel for SqlStore<MySqlConnection> {
             return Ok(());
         };
         let silent = |_| timeout_error("the server did not respond in time");
-        let options = permit.connect_options();
+        // sqlx would log each wait as a slow statement.
+        let options = permit.connect_options().disable_statement_logging();
         let connecting = timeout(HINT_CHECK_INTERVAL, MySqlConnection::connect_with(&options));
         let mut connection = connecting.await.map_err(silent)??;
         // The setting keeps the waits out of the slow query log.

@@ -44,11 +44,24 @@ fn text_literal(text: &str) -> String {
 }
 
 /// Returns an expression for an array. Unlike `ARRAY[…]`, it is one constant for `pg_stat_statements`, whatever its length.
-fn array_literal(element_type: &str, elements: impl IntoIterator<Item = impl ToString>) -> String {
-    let quote = |element: String| format!("\"{}\"", element.replace('\\', "\\\\").replace('"', "\\\""));
-    let elements = Vec::from_iter(elements.into_iter().map(|element| quote(element.to_string())));
-    let array = text_literal(&format!("{{{}}}", elements.join(",")));
-    format!("{array}::{element_type}[]")
+fn text_array(elements: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let mut list = String::new();
+    for element in elements {
+        list.push_str(if list.is_empty() { "\"" } else { ",\"" });
+        for character in element.as_ref().chars() {
+            if matches!(character, '"' | '\\') {
+                list.push('\\');
+            }
+            list.push(character);
+        }
+        list.push('"');
+    }
+    text_literal(&format!("{{{list}}}")) + "::text[]"
+}
+
+fn bigint_array(elements: impl Iterator<Item = i64>) -> String {
+    let elements = Vec::from_iter(elements.map(|element| element.to_string()));
+    format!("'{{{}}}'::bigint[]", elements.join(","))
 }
 
 impl TransactionSql {
@@ -138,13 +151,13 @@ impl TransactionSql {
         let arguments = [
             server.to_string(),
             tag.to_string(),
-            array_literal("text", settings),
+            text_array(settings),
             text_literal(inbox),
             text_literal(&deliveries[0].topic),
-            array_literal("text", rows.iter().map(|row| &row.source)),
-            array_literal("text", rows.iter().map(|row| &row.id)),
-            array_literal("bigint", rows.iter().map(|row| digest(row).cast_signed())),
-            array_literal("bigint", rows.iter().map(|row| time_value(row.time))),
+            text_array(rows.iter().map(|row| &row.source)),
+            text_array(rows.iter().map(|row| &row.id)),
+            bigint_array(rows.iter().map(|row| digest(row).cast_signed())),
+            bigint_array(rows.iter().map(|row| time_value(row.time))),
             oldest.unwrap_or_else(|| "NULL".to_owned()),
         ];
         // In a session that has outlived its login, `session_user` fails with an error that the agent recognizes. The call
@@ -243,8 +256,8 @@ impl ScriptStore for PostgresDatabase {
             "SELECT position - 1, digest FROM unnest({}, {}) WITH ORDINALITY AS given (id, source, position), \
              LATERAL (SELECT digest FROM synod_inbox WHERE id = given.id AND source = given.source \
              AND topic = {} AND consumer || '' = {} LIMIT 1) AS applied",
-            array_literal("text", messages.iter().map(|message| &message.id)),
-            array_literal("text", messages.iter().map(|message| &message.source)),
+            text_array(messages.iter().map(|message| &message.id)),
+            text_array(messages.iter().map(|message| &message.source)),
             text_literal(topic),
             text_literal(inbox)
         );

@@ -154,7 +154,7 @@ impl Polls {
             {
                 Ok(has_released) => is_ready |= has_released,
                 Err(error) => {
-                    tracing::warn!(consumer, topic, %error, "cannot review the queue's blocked messages; retrying")
+                    tracing::warn!(consumer, topic, %error, "cannot review the queue's blocked messages; retrying");
                 }
             }
         }
