@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use synod_processes::eventually;
+use synod_processes::{STEP_TIMEOUT, eventually, eventually_within};
 use tokio::time::sleep;
 
 use crate::World;
@@ -18,9 +18,18 @@ pub async fn check_batches(world: &World) {
         let values = world.query("a", "SELECT count FROM counters WHERE id = 0").await;
         values[0].parse().unwrap()
     };
-    let before = counter().await;
     let copies =
         json!({ "publish": [count(0)], "topic": "batches", "key": "copies", "count": 20, "database": "a" });
+    let take_batches = || Vec::from_iter(world.taps.iter().flat_map(|tap| tap.take_batches()));
+    // Batches begin with one message, and grow only once a handler has been quick.
+    eventually_within(4 * STEP_TIMEOUT, "a handler gets a batch", async || {
+        world.expect("committed", json!([copies])).await;
+        wait_until_applied(world).await;
+        take_batches().iter().any(|batch| batch.len() > 1).then_some(())
+    })
+    .await;
+
+    let before = counter().await;
     world
         .expect("aborted", json!([copies, { "fail": "permanent" }]))
         .await;
@@ -33,11 +42,7 @@ pub async fn check_batches(world: &World) {
 
     verify(world, "backlog", 40).await;
     assert_eq!(counter().await, before + 20);
-    let batches = Vec::from_iter(world.taps.iter().flat_map(|tap| tap.take_batches()));
-    assert!(
-        batches.iter().any(|batch| batch.len() > 1),
-        "no handler got a batch"
-    );
+    let batches = take_batches();
     let is_retried = |message: &&Value| message["attempt"] != 1 && message["topic"] == "batches";
     let retried = batches.iter().flatten().filter(is_retried);
     assert_eq!(Vec::from_iter(retried.map(|message| &message["attempt"])), [2]);
@@ -86,13 +91,17 @@ fn ledger_id(name: &str, position: usize) -> String {
     format!("{name}-{position:03}")
 }
 
-async fn verify(world: &World, name: &str, message_count: usize) {
+async fn wait_until_applied(world: &World) {
     let pending = format!("SELECT id FROM {}", world.system_table("synod_outbox"));
     // The ledger's primary key rejects a message that is applied again, which would then stay here.
     eventually("every message is applied", async || {
         world.query("a", &pending).await.is_empty().then_some(())
     })
     .await;
+}
+
+async fn verify(world: &World, name: &str, message_count: usize) {
+    wait_until_applied(world).await;
     let expected = Vec::from_iter((0..message_count).map(|position| ledger_id(name, position)));
     assert_eq!(world.ledgers(name).await[0], expected);
 }
