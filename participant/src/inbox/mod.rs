@@ -289,8 +289,9 @@ impl<S: InboxStore> InboxBuilder<S> {
     /// duplicates, and in order per key. They are one piece of work, so the inbox needs no round trip between them, and
     /// the handler can use set-based SQL. A key can occur several times. Success means that all of them are applied.
     ///
-    /// Batches are sized to take about 200 ms. If one fails, panics or takes over 1 s, it is rolled back, and each of its
-    /// messages runs again as a batch of one. Only a message that fails alone spends an attempt.
+    /// Batches are sized to take about 200 ms, or twice as long as a single message, up to 700 ms. If one fails, panics or
+    /// takes over 1 s, it is rolled back, and each of its messages runs again as a batch of one. Only a message that fails
+    /// alone spends an attempt.
     ///
     /// ```no_run
     /// # async fn run(billing: synod::stores::redb::RedbDatabase) -> Result<(), synod::BoxError> {

@@ -147,7 +147,7 @@ async fn h6_declared_subscription_keeps_messages_until_its_consumer_starts() {
         .unwrap();
     let message = eventually("the message arrives", async || {
         let reply = worker.request(&json!({ "op": "next" })).await.unwrap();
-        reply.get("message").cloned()
+        reply["messages"].get(0).cloned()
     });
     assert_eq!(message.await["body"], "b3JkZXIgMTc=");
 }

@@ -46,6 +46,10 @@ pub const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// Batches are sized to take about this long, since a batch holds its handlers' locks until it commits.
 const TARGET_BATCH_DURATION: Duration = Duration::from_millis(200);
 
+/// A batch handler's time may be a fixed cost, such as one remote call. So its batches may also take twice as long as a single
+/// message, up to this.
+const MAX_TARGET_BATCH_DURATION: Duration = Duration::from_millis(700);
+
 /// The concurrency for large batches. More would only add commits and lock conflicts.
 const MIN_CONCURRENT_BATCHES: usize = 4;
 
@@ -182,6 +186,7 @@ pub struct Scheduler<T> {
     max_batch_len: usize,
     /// The bound on `max_batch_len`, which adapts.
     batch_len_limit: usize,
+    target_duration: Duration,
     max_concurrent_batches: usize,
     serial_until: Timestamp,
 }
@@ -253,6 +258,7 @@ impl<T> Scheduler<T> {
             queued_bytes: 0,
             max_batch_len: 1,
             batch_len_limit: batch_len_limit.clamp(1, MAX_BATCH_LEN),
+            target_duration: TARGET_BATCH_DURATION,
             max_concurrent_batches: MAX_CONCURRENT_BATCHES,
             serial_until: Timestamp::default(),
         }
@@ -390,9 +396,13 @@ impl<T> Scheduler<T> {
     pub fn on_applied(&mut self, now: Timestamp, batch: Batch<T>, result: Result<(), BatchError>) {
         let started_at = self.running.remove(&batch.number).expect("the batch is running");
         let len = batch.len();
+        let duration = now.duration_since(started_at);
+        if self.input == HandlerInput::Batch && len == 1 && result.is_ok() {
+            self.target_duration = (2 * duration).clamp(TARGET_BATCH_DURATION, MAX_TARGET_BATCH_DURATION);
+        }
+        let target_micros = self.target_duration.as_micros();
         let fitting_len = |handled_count: usize| {
-            let duration = now.duration_since(started_at).as_micros().max(1);
-            let fitting = handled_count as u128 * TARGET_BATCH_DURATION.as_micros() / duration;
+            let fitting = handled_count as u128 * target_micros / duration.as_micros().max(1);
             usize::try_from(fitting).unwrap_or(usize::MAX)
         };
         let Err(BatchError { index, error }) = result else {

@@ -195,6 +195,30 @@ fn slow_handlers_get_small_concurrent_batches() {
 }
 
 #[test]
+fn batches_of_a_batch_handler_grow_if_its_time_is_a_fixed_cost() {
+    for (fixed_ms, each_ms, expected_len) in [
+        (120, 0, MAX_BATCH_LEN),
+        (350, 0, MAX_BATCH_LEN),
+        (0, 120, 2),
+        (0, 400, 1),
+    ] {
+        let mut driver = Driver {
+            scheduler: Scheduler::default().with_input(HandlerInput::Batch),
+            ..Driver::default()
+        };
+        driver.scheduler.submit("", run(&"x".repeat(4 * MAX_BATCH_LEN)));
+        let mut longest_len = 0;
+        while let Some(batch) = driver.start() {
+            longest_len = longest_len.max(batch.len());
+            let duration = Duration::from_millis(fixed_ms + each_ms * batch.len() as u64);
+            driver.now = driver.now.plus_duration(duration);
+            driver.scheduler.on_applied(driver.now, batch, Ok(()));
+        }
+        assert_eq!(longest_len, expected_len, "{fixed_ms} + {each_ms} ms");
+    }
+}
+
+#[test]
 fn h9_stalled_batches_let_others_start_up_to_a_limit() {
     let mut driver = Driver::warm(&[]);
     assert_eq!(driver.concurrency(), MIN_CONCURRENT_BATCHES);
