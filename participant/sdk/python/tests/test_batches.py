@@ -133,6 +133,16 @@ def test_publish_many_keeps_hostile_text_and_delays(engine, topic, received):
     assert datetime.now(UTC) >= due
 
 
+@pytest.mark.parametrize("count", [1, 2])
+def test_key_of_a_received_message_can_be_published_again(engine, topic, received, count):
+    key = "é 1".encode()
+    with engine.begin() as conn:
+        with pytest.raises(UnicodeDecodeError):
+            publish_many(conn, [OutgoingMessage(topic, "", key=b"\xff")] * count)
+        publish_many(conn, [OutgoingMessage(topic, "", key=key)] * count)
+    assert [message.key for message in received(count)] == [key] * count
+
+
 def test_publish_many_publishes_nothing_after_a_rollback_or_an_invalid_message(client, engine, topic, received):
     lost = OutgoingMessage(topic, "lost", key="one")
     with pytest.raises(Abort), client.transaction():

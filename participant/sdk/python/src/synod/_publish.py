@@ -24,8 +24,8 @@ class PublishManyOptions(TypedDict, total=False):
 
 
 class PublishOptions(PublishManyOptions, total=False):
-    key: str
-    """Messages with the same topic and key are delivered in the order of their commits."""
+    key: str | bytes
+    """Messages with the same topic and key are delivered in the order of their commits. Bytes must be UTF-8."""
     headers: Mapping[str, str]
     deliver_at: datetime
 
@@ -37,7 +37,7 @@ class OutgoingMessage:
     topic: str
     body: object
     _: KW_ONLY
-    key: str | None = None
+    key: str | bytes | None = None
     headers: Mapping[str, str] | None = None
     deliver_at: datetime | None = None
 
@@ -121,7 +121,15 @@ def encode_message(body: object, options: PublishOptions) -> tuple[bytes, dict[s
         headers["content-type"] = "application/json"
     if (due := options.get("deliver_at")) and due.tzinfo is None:
         raise UsageError("`deliver_at` needs a time zone")
-    return body.encode() if isinstance(body, str) else body, {**headers, **options.get("headers", {})}
+    return body.encode() if isinstance(body, str) else body, {**headers, **(options.get("headers") or {})}
+
+
+def encode_key(options: PublishOptions) -> str | None:
+    """Return a message's key as text. It may also be a received message's key, or have another type, such as a row's id."""
+    key: object = options.get("key")
+    if key is None or isinstance(key, str):
+        return key
+    return str(key, "utf-8") if isinstance(key, bytes | bytearray | memoryview) else str(key)
 
 
 def publish_statement(
@@ -134,7 +142,7 @@ def publish_statement(
         "topic": topic,
         # aiomysql 0.3 cannot send bytes with PyMySQL 1.2.
         "body": data.hex() if engine == "mysql" else data,
-        "key": options.get("key"),
+        "key": encode_key(options),
         "headers": json.dumps(headers),
         "due": _naive_utc(due) if due and engine == "mysql" else due,
     }
@@ -150,9 +158,8 @@ def _array_element(topic: str, body: object, options: PublishOptions) -> dict[st
     """Return a message as the SQL routine `publish_many` takes it."""
     data, headers = encode_message(body, options)
     element: dict[str, object] = {"topic": topic, "body": base64.b64encode(data).decode()}
-    if "key" in options:
-        # As in `publish`, where the database converts it, a key may have another type, such as a row's id.
-        element["key"] = str(options["key"])
+    if key := encode_key(options):
+        element["key"] = key
     if headers:
         element["headers"] = headers
     if "deliver_at" in options:

@@ -14,7 +14,7 @@ from ._context import ambient_scope, in_scope, is_managing_branch, require, sett
 from ._database import Branch, Database, Hook
 from ._errors import REPEATED_BY_PROXIES, describe
 from ._io import Asyncio, run
-from ._publish import PublishOptions, encode_message
+from ._publish import PublishOptions, encode_key, encode_message
 from ._stand_in import Completion
 from ._steps import Phase
 from ._transaction import VOTES_HEADER
@@ -105,13 +105,11 @@ class MemoryAgent:
 
 def new_message(topic: str, body: object, options: PublishOptions) -> Message:
     data, headers = encode_message(body, options)
-    # The databases convert a key of another type, such as a row's id.
-    key: object = options.get("key")
     return Message(
         source="test",
         id=uuid.uuid4().hex,
         topic=topic,
-        key=b"" if key is None else str(key).encode(),
+        key=(encode_key(options) or "").encode(),
         body=data,
         headers=headers,
         time=datetime.now(UTC),
