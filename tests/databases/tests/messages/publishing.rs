@@ -1,6 +1,7 @@
 //! Publishing from SQL, compared with the library.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -25,7 +26,7 @@ struct Case {
 }
 
 impl Case {
-    fn keyed(topic: &str, key: impl ToString, body: impl ToString) -> Self {
+    fn keyed(topic: &str, key: impl Display, body: impl Display) -> Self {
         Self {
             topic: topic.into(),
             key: key.to_string(),
