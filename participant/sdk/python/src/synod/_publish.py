@@ -125,7 +125,7 @@ def encode_message(body: object, options: PublishOptions) -> tuple[bytes, dict[s
 
 
 def encode_key(options: PublishOptions) -> str | None:
-    """Return a message's key as text. It may also be a received message's key, or have another type, such as a row's id."""
+    """Return a message's key as text. It may be a received message's key, or another value, such as a row's id."""
     key: object = options.get("key")
     if key is None or isinstance(key, str):
         return key
