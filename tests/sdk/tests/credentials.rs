@@ -7,7 +7,7 @@ use synod_processes::certificates::Certificates;
 use synod_processes::process::{self, ChildProcess, command};
 use synod_sdk_tests::logins::{Logins, ROLE, with_login};
 use synod_sdk_tests::sql::Sql;
-use synod_sdk_tests::wire::Wire;
+use synod_sdk_tests::wire::{VERSION, Wire};
 use synod_sdk_tests::{Engine, World, faults, rules};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
@@ -220,7 +220,10 @@ async fn tls_connection_is_closed_before_the_expiry_but_not_within_a_scope() {
     let mut io = BufReader::new(connector.open(url.trim_start_matches("tls://")).await.unwrap());
     let barrier = json!({ "seq": 2, "op": "barrier", "id": id, "phase": "try", "input": "1" });
     for (request, pause) in [
-        (json!({ "seq": 1, "op": "hello", "version": 4 }), Duration::ZERO),
+        (
+            json!({ "seq": 1, "op": "hello", "version": VERSION }),
+            Duration::ZERO,
+        ),
         (barrier, LIFETIME / 2),
         (json!({ "seq": 3, "op": "end" }), Duration::ZERO),
     ] {

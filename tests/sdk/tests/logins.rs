@@ -15,6 +15,7 @@ use synod_processes::process::{self, ChildProcess, command};
 use synod_processes::proxy::Proxy;
 use synod_processes::{STEP_TIMEOUT, eventually};
 use synod_sdk_tests::sql::Sql;
+use synod_sdk_tests::wire::VERSION;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -237,7 +238,7 @@ async fn authenticate(address: &str, token: &str) -> Option<Value> {
         stream.read_line(&mut line).await.ok()?;
         serde_json::from_str::<Value>(&line).ok()
     };
-    let hello = request(json!({ "seq": 1, "op": "hello", "version": 4, "nonce": "1" })).await?;
+    let hello = request(json!({ "seq": 1, "op": "hello", "version": VERSION, "nonce": "1" })).await?;
     let mut mac = Hmac::<Sha256>::new_from_slice(token.as_bytes()).unwrap();
     mac.update(format!("sdk:1:{}", hello["nonce"].as_str()?).as_bytes());
     let proof = format!("{:x}", mac.finalize().into_bytes());
