@@ -1,6 +1,6 @@
 //! The lines that an SDK sends to its agent.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::FuzzTarget;
 
@@ -31,7 +31,8 @@ fn seeds() -> Vec<Vec<u8>> {
         serde_json::from_str(include_str!("../../../participant/sdk/vectors.json")).expect("JSON");
     let sessions = vectors["sessions"].as_object().expect("an object").values();
     let exchanges = sessions.flat_map(|session| session.as_array().expect("an array"));
+    let hello = json!({ "op": "hello", "seq": 1, "version": synod::agent::VERSION });
     exchanges
-        .map(|one| format!("{{\"op\":\"hello\",\"seq\":1,\"version\":2}}\n{}\n", one["send"]).into_bytes())
+        .map(|one| format!("{hello}\n{}\n", one["send"]).into_bytes())
         .collect()
 }

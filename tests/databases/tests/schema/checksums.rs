@@ -194,11 +194,9 @@ async fn j9_previous_release_does_not_create_its_mysql_procedures_beside_newer_t
     open(&url, Next).await.unwrap();
     sql(&url, "DROP PROCEDURE synod_publish").await;
     open(&url, Current).await.unwrap();
-    let comments =
-        "SELECT routine_comment FROM information_schema.routines WHERE routine_schema = DATABASE()";
-    let remaining = format!(
-        "Synod procedure version 1, checksum {}",
-        pinned()["mysql/lock_topic.sql"]
-    );
-    assert_eq!(sql(&url, comments).await, [remaining]);
+    let comments = "SELECT routine_comment FROM information_schema.routines WHERE routine_schema = DATABASE() \
+                    ORDER BY routine_name";
+    let remaining = ["mysql/lock_topic.sql", "mysql/publish_many.sql"]
+        .map(|file| format!("Synod procedure version 1, checksum {}", pinned()[file]));
+    assert_eq!(sql(&url, comments).await, remaining);
 }
