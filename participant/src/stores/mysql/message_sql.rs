@@ -183,9 +183,11 @@ impl MessageSql for MySqlMessageSql {
     }
 
     /// The server plans each subquery of a poll every time. For 25 queues, that takes ten times as long as this query.
+    ///
+    /// It selects a column outside the index. With outdated statistics, MySQL would otherwise scan the whole index.
     fn find_any_message(&self, queues: &[(Queue, DeadLetterPolicy)]) -> Option<Statement> {
         Some(statement!(
-            "SELECT 1 FROM synod_outbox FORCE INDEX (by_order) \
+            "SELECT attempt_count FROM synod_outbox FORCE INDEX (by_order) \
              WHERE (?) AND is_dead = FALSE AND (is_held = TRUE OR (is_held = FALSE AND (retry_at <= ? \
              OR (retry_at IS NULL AND (deliver_at IS NULL OR deliver_at <= ?))))) LIMIT 1",
             Statement::join(" OR ", queues.iter().map(|(queue, _)| in_queue(queue))),
