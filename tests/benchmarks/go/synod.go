@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/url"
@@ -10,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/go-sql-driver/mysql"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 
@@ -96,6 +98,10 @@ func (q *synodQueue) tryBarrier(ctx context.Context, m message) error {
 		}
 		return nil, apply(m.Key, numberOf(m.Body))
 	})
+	// On MySQL, concurrent inserts at the end of a page can deadlock. The caller of a step would try again too.
+	if errors.Is(err, &mysql.MySQLError{Number: 1213}) {
+		return q.tryBarrier(ctx, m)
+	}
 	return err
 }
 
