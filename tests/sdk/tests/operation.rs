@@ -244,10 +244,10 @@ async fn standalone_agents_relay_over_http() {
     assert_eq!(relay.terminate().await, Some(0));
 }
 
-/// The intents of steps and their branches use the agent's own connections.
+/// The intents of steps and their branches use the agent's own connections. Its `max_connections` defaults to 9.
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
-async fn agent_under_load_stays_within_eight_connections() {
+async fn agent_under_load_stays_within_its_default_connections() {
     let mut world = World::without_apps(crate::adapter(Engine::Postgres)).await;
     world.agents[1].take().unwrap().kill().await;
     let mut observer = Sql::connect(&world.database_url("a")).await.unwrap();
@@ -268,13 +268,13 @@ async fn agent_under_load_stays_within_eight_connections() {
             let count = "SELECT count(*)::text FROM pg_stat_activity \
                          WHERE datname = 'a' AND backend_type = 'client backend' AND pid <> pg_backend_pid()";
             let count: u32 = observer.run(count).await.unwrap()[0].parse().unwrap();
-            assert!(count <= 8, "{count} connections");
+            assert!(count <= 9, "{count} connections");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     eventually("the other agent's connections have ended", async || {
         let count = "SELECT count(*)::text FROM pg_stat_activity WHERE datname = 'a' AND backend_type = 'client backend'";
-        (world.query("b", count).await[0].parse::<u32>().unwrap() <= 8).then_some(())
+        (world.query("b", count).await[0].parse::<u32>().unwrap() <= 9).then_some(())
     })
     .await;
     tokio::select! {
