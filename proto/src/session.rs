@@ -85,7 +85,7 @@ pub enum InquiryResult {
 }
 
 /// The cause of an abort, taken from the first abort proposal. It is stored in the outcome record, so every
-/// observer sees the same cause.
+/// observer sees the same kind. A service's text is not stored there, but only in the leader's history.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct AbortCause {

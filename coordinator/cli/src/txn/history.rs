@@ -1,6 +1,6 @@
 //! The leader's history: `synod txn list --label` and `--slow`, and the attempts that `synod txn get` shows.
 
-use super::{AbortCauseRow, cause, unreadable};
+use super::{AbortCauseRow, cause, unreadable, with_text};
 use crate::client::{self, ClientArgs};
 use crate::databases::{DatabaseLabel, DatabaseNames};
 use crate::exit::{CliError, ExitKind};
@@ -203,7 +203,7 @@ fn render_list(records: &[HistoryRecord], now_unix_ms: u64) -> String {
             join(bottlenecks.map(ToString::to_string)),
             join(record.labels().iter().map(ToString::to_string)),
             root_cause(record)
-                .or(cause.map(|cause| format!("{}: {}", cause.kind, cause.text)))
+                .or(cause.map(|cause| with_text(&cause.kind, &cause.text)))
                 .unwrap_or_default(),
         ]
     };
@@ -227,13 +227,11 @@ fn render_attempt(record: &HistoryRecord, blockers: &BTreeMap<Gtid, String>, now
         .cause
         .as_ref()
         .map(|cause| match record.cause_database.clone() {
-            Some(database) => format!(
-                "{} by {}: {}",
-                cause.kind,
-                names.label(&database.into()),
-                cause.text
+            Some(database) => with_text(
+                &format!("{} by {}", cause.kind, names.label(&database.into())),
+                &cause.text,
             ),
-            None => format!("{}: {}", cause.kind, cause.text),
+            None => with_text(&cause.kind, &cause.text),
         });
     let report = record.report.as_ref();
     let differs_from_cause =

@@ -267,6 +267,10 @@ fn get(gtid: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<Exi
                 row.is_for_steps = is_branch_of_steps(branches, index, record);
             }
         }
+        // Only the history has the text of a service's abort.
+        TransactionStatus::Aborted(_) if let Some(known) = record.and_then(|record| record.cause.clone()) => {
+            transaction.cause = Some(cause(known));
+        }
         // It is in the history only once it is slow.
         TransactionStatus::Undecided if record.is_none() => attempts.note = None,
         _ => {}
@@ -331,7 +335,7 @@ fn render_list(listed: &[TransactionRow], now_unix_ms: u64) -> String {
             transaction
                 .cause
                 .as_ref()
-                .map_or_else(String::new, |cause| format!("{}: {}", cause.kind, cause.text)),
+                .map_or_else(String::new, |cause| with_text(&cause.kind, &cause.text)),
         ]
     };
     let header = [
@@ -445,12 +449,23 @@ fn cause(cause: AbortCause) -> AbortCauseRow {
     }
 }
 
+/// Appends the text of an abort's cause, if it is known.
+fn with_text(kind: &impl fmt::Display, text: &str) -> String {
+    match text {
+        "" => kind.to_string(),
+        text => format!("{kind}: {text}"),
+    }
+}
+
 fn render_outcome_details(transaction: &TransactionRow, root_cause: Option<String>) -> String {
     let mut text = root_cause.map_or_else(String::new, |cause| {
         format!("root cause: {}\n", printable(&cause))
     });
     if let Some(cause) = &transaction.cause {
-        text.push_str(&format!("cause: {}: {}\n", cause.kind, printable(&cause.text)));
+        text.push_str(&format!(
+            "cause: {}\n",
+            printable(&with_text(&cause.kind, &cause.text))
+        ));
     }
     if transaction.read_only_count > 0 {
         text.push_str(&format!("read-only branches: {}\n", transaction.read_only_count));

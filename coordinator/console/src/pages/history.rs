@@ -129,15 +129,16 @@ pub(super) fn delivery_badge(branches: &[BranchStatus]) -> Markup {
     }
 }
 
-/// Returns the cause of an abort, from whichever source still has it.
+/// Returns the cause of an abort, from whichever source still has it. Only the history has a service's text.
 pub(super) fn abort_cause<'a>(
     status: Option<&'a TransactionStatus>,
     record: Option<&'a HistoryRecord>,
 ) -> Option<&'a AbortCause> {
-    match status {
+    let logged = match status {
         Some(TransactionStatus::Aborted(cause)) => Some(cause),
-        _ => record?.cause.as_ref(),
-    }
+        _ => None,
+    };
+    record.and_then(|record| record.cause.as_ref()).or(logged)
 }
 
 /// Says why a transaction aborted, in a title and a message. If a call failed, that is the failure at its root.

@@ -35,17 +35,20 @@ impl LeaderState {
         (hints, report): (RoutingHints, PendingReport),
     ) -> Result<(), Rejection> {
         let mut decide = decode_authorized(cx, (requester.0, principal), &command)?;
-        if is_operator_abort(&decide)
-            && let Proposal::Abort { cause, .. } = &mut decide.proposal
-        {
-            stamp_author(principal, cause)?;
+        let is_by_operator = is_operator_abort(&decide);
+        if let Proposal::Abort { cause, .. } = &mut decide.proposal {
+            match is_by_operator {
+                true => stamp_author(principal, cause)?,
+                // An application's text can contain personal data, which the log and its backups would keep (T31).
+                false => cause.text.clear(),
+            }
             command = decide.encode();
         }
         if self.try_respond_without_entry(cx, requester, principal, &decide, &[], (&hints, &report))? {
             return Ok(());
         }
         let (limits, (session, request)) = (&cx.config.limits, requester);
-        let reserve = match is_operator_abort(&decide) {
+        let reserve = match is_by_operator {
             true => limits.max_outcomes / OPERATOR_RESERVE_DIVISOR + 1,
             false => 0,
         };
@@ -56,7 +59,7 @@ impl LeaderState {
                 .queue
                 .push_outcome((cx.now.monotonic, age_ms), command, origin, limits);
         }
-        if is_operator_abort(&decide) {
+        if is_by_operator {
             return Err(outcome_table_full());
         }
         self.bulk_abort.want_abort(decide.gtid);

@@ -88,7 +88,15 @@ impl VotingCommit {
         };
         let (proposal, hints) = if let Some(cause) = &self.abort {
             // Omit the shared branches: `conclude_voting` notifies them, whichever proposal aborts.
-            let (cause, branches) = (cause.clone(), branches.clone());
+            let (mut cause, branches) = (cause.clone(), branches.clone());
+            // A vote can quote a database's error, which only the initiator gets (T31).
+            if self
+                .awaited
+                .values()
+                .any(|one| matches!(one.vote, Some(Vote::Abort { .. })))
+            {
+                cause.text.clear();
+            }
             (Proposal::Abort { cause, branches }, self.hints.clone())
         } else {
             let mut branches: Vec<RoutedBranch> = self.hints.join(branches).collect();
@@ -113,6 +121,18 @@ impl VotingCommit {
             ..self.decide.clone()
         };
         Some((decide, hints))
+    }
+
+    /// Adds the text of the vote that has caused an abort to the recorded decision.
+    fn explain(&self, decision: &Decision) -> Decision {
+        match (decision, &self.abort) {
+            (Decision::Aborted(recorded), Some(own))
+                if (recorded.kind, recorded.branch) == (own.kind, own.branch) =>
+            {
+                Decision::Aborted(own.clone())
+            }
+            _ => decision.clone(),
+        }
     }
 
     fn set_abort_cause(&mut self, kind: AbortKind, shared: SharedBranch, text: impl Into<String>) {
@@ -376,8 +396,9 @@ impl LeaderState {
             let shared = pending.shared_branches().map(|one| RoutedBranch::from(&one));
             self.record_history(cx, event, Some(report), shared);
         }
+        let explained = pending.explain(&decision);
         for (session, request) in &pending.waiting {
-            let (request, decision) = (*request, decision.clone());
+            let (request, decision) = (*request, explained.clone());
             cx.effects
                 .respond(*session, SessionResponse::Recorded { request, decision });
         }

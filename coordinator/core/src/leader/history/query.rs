@@ -260,6 +260,13 @@ fn record(stored: StoredEntry<'_>, databases: &DatabaseRegistry) -> HistoryRecor
         }]),
         _ => Vec::new(),
     };
+    let mut cause = abort.map(|abort| abort.cause.clone());
+    // The log does not have the text of a service's own abort.
+    if let (Some(cause), Some(report)) = (&mut cause, &report)
+        && cause.text.is_empty()
+    {
+        cause.text.clone_from(&report.abort_reason);
+    }
     HistoryRecord {
         gtid: entry.gtid,
         is_decided,
@@ -267,7 +274,7 @@ fn record(stored: StoredEntry<'_>, databases: &DatabaseRegistry) -> HistoryRecor
             EntryKind::Commit { branch_count } => branch_count.try_into().unwrap_or(u32::MAX),
             EntryKind::Progress(_) | EntryKind::Deadlock(_) | EntryKind::Abort(_) => 0,
         },
-        cause: abort.map(|abort| abort.cause.clone()),
+        cause,
         cause_database: abort.and_then(|abort| Some(databases.get(abort.cause_database?))),
         recorded_at: entry.recorded_at,
         duration_us: entry.duration_us(),

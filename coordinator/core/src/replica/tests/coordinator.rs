@@ -51,6 +51,17 @@ fn first_proposal_wins() {
 
 /// With two concurrent proposals, log order decides, not arrival order.
 #[test]
+fn t31_outcome_has_no_text_of_a_service() {
+    let cause = AbortCause::new(AbortKind::Requested, "no account for ada@example.com");
+    let branches = vec![];
+    let mut bench = serving();
+    assert_eq!(
+        bench.decide(1, &propose(Proposal::Abort { cause, branches })),
+        [aborted(1)]
+    );
+}
+
+#[test]
 fn two_proposals_in_one_entry_get_one_outcome() {
     let mut bench = serving();
     let send = |number, decide: Decide| ReplicaInput::Request {

@@ -626,7 +626,7 @@ fn commit(calls: &[u64]) -> Decide {
 }
 
 fn cause() -> AbortCause {
-    AbortCause::new(AbortKind::Requested, "why")
+    AbortCause::new(AbortKind::Requested, "")
 }
 
 fn abort() -> Decide {

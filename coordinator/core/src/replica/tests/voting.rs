@@ -180,7 +180,7 @@ fn b7_an_outcome_that_comes_first_wins_over_the_votes() {
     let mut bench = hosted();
     bench.initiator(request(1, &[], &[2]));
     let sent = bench.decide(2, &abort());
-    let abort_decision = Decision::Aborted(AbortCause::new(AbortKind::Requested, "why"));
+    let abort_decision = Decision::Aborted(AbortCause::new(AbortKind::Requested, ""));
     assert_eq!(sent[0], decided(1, abort_decision.clone()));
     assert!(sent.contains(&decided(2, abort_decision.clone())), "{sent:?}");
     assert_eq!(bench.host(to_commit(2)), vec![]);
