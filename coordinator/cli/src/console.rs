@@ -138,7 +138,7 @@ impl ConsoleArgs {
         match (&self.public_url, env::var("SYNOD_CONSOLE_SECRET")) {
             (Some(url), Ok(secret)) => ReverseProxy::new(url, &secret).map(Some),
             (None, Err(_)) if self.host == Ipv4Addr::LOCALHOST => Ok(None),
-            _ => Err("the console has no login, so it is shared only behind an authenticating reverse proxy: pass \
+            _ => Err("the console has no accounts, so it is shared only behind an authenticating reverse proxy: pass \
                       --public-url, and set SYNOD_CONSOLE_SECRET to a secret that the proxy sends in the header \
                       `synod-console-secret`"
                 .to_owned()),

@@ -1,10 +1,12 @@
 //! Tests of the web console over plain HTTP.
 
 use crate::cli::{dev, directory, spawn};
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use synod_console::text::shell_word;
 use synod_processes::cluster::Cluster;
-use synod_processes::console::ConsoleProcess;
+use synod_processes::console::{ConsoleProcess, ConsoleUrl};
 use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, ReservedPort, command, run};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -20,9 +22,9 @@ async fn request(address: &str, host: &str, line: &str) -> String {
     response
 }
 
-async fn await_text(address: &str, path: &str, text: &str) {
+async fn await_text(url: &ConsoleUrl, path: &str, text: &str) {
     eventually(&format!("{path} shows `{text}`"), async || {
-        let page = request(address, address, &format!("GET {path}")).await;
+        let page = request(&url.address, &url.address, &format!("GET {}", url.target(path))).await;
         page.contains(text).then_some(())
     })
     .await;
@@ -32,7 +34,7 @@ async fn await_text(address: &str, path: &str, text: &str) {
 async fn dev_console_explains_empty_pages_and_escapes_input() {
     let data = directory();
     let (mut daemon, _) = dev(data.path()).await;
-    let address = daemon.line("console http://").await;
+    let url = ConsoleUrl::read(&mut daemon).await;
     for (path, text) in [
         ("/", "The cluster is healthy, with 3 replicas up"),
         ("/transactions", "No recent transactions"),
@@ -58,7 +60,7 @@ async fn dev_console_explains_empty_pages_and_escapes_input() {
         ("/outboxes", "No database was named"),
         ("/audit", "Operator actions on the coordinator"),
     ] {
-        await_text(&address, path, text).await;
+        await_text(&url, path, text).await;
     }
 }
 
@@ -75,12 +77,12 @@ async fn console_reports_outages_and_rejects_other_hosts_and_methods() {
         "--service",
         &target,
     ]);
-    let address = console.line("console http://").await;
+    let url = ConsoleUrl::read(&mut console).await;
     for path in ["/", "/transactions?filter=in-doubt", "/locks", "/audit"] {
-        await_text(&address, path, "No replica responded").await;
+        await_text(&url, path, "No replica responded").await;
     }
-    await_text(&address, "/transactions", "has not reached a leader").await;
-    await_text(&address, "/outboxes", "Cannot load the messages").await;
+    await_text(&url, "/transactions", "has not reached a leader").await;
+    await_text(&url, "/outboxes", "Cannot load the messages").await;
     for (host, line, status) in [
         ("localhost:9", "GET /", 200),
         ("[::1]:7400", "GET /console.js", 200),
@@ -98,7 +100,7 @@ async fn console_reports_outages_and_rejects_other_hosts_and_methods() {
         ),
         ("localhost", "POST /", 405),
     ] {
-        let response = request(&address, host, line).await;
+        let response = request(&url.address, host, &url.target(line)).await;
         assert!(
             response.starts_with(&format!("HTTP/1.1 {status} ")),
             "{host}: {response}"
@@ -109,6 +111,47 @@ async fn console_reports_outages_and_rejects_other_hosts_and_methods() {
         );
     }
     assert_eq!(console.terminate().await, Some(0));
+}
+
+#[tokio::test]
+async fn other_local_users_can_read_neither_the_pages_nor_the_history() {
+    let (closed, data) = (ReservedPort::take(), directory());
+    let file = data.path().join("history.redb");
+    std::fs::write(&file, "").unwrap();
+    std::fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
+    let data_flag = format!("--data={}", data.path().display());
+    let mut console = spawn(&[
+        "console",
+        "--port=0",
+        "--endpoints",
+        &closed.address(),
+        &data_flag,
+    ]);
+    let url = ConsoleUrl::read(&mut console).await;
+    assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+
+    let first = request(&url.address, "localhost", &url.target("GET /")).await;
+    let cookie = first
+        .lines()
+        .find_map(|line| line.strip_prefix("set-cookie: "))
+        .unwrap();
+    let (cookie, attributes) = cookie.split_once("; ").unwrap();
+    assert_eq!(attributes, "Path=/; HttpOnly; SameSite=Lax");
+    let truncated = &cookie[..cookie.len() - 1];
+    for (cookies, line, status) in [
+        ("", "GET /", 403),
+        ("", "GET /transactions?token=", 403),
+        (truncated, "GET /locks", 403),
+        (cookie, "GET /locks", 200),
+        (&format!("theme=dünkel; {cookie}"), "GET /console.js", 200),
+    ] {
+        let response = request(&url.address, &format!("localhost\r\ncookie: {cookies}"), line).await;
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{cookies} {line}: {response}"
+        );
+        assert_eq!(response.contains("set-cookie"), status == 200);
+    }
 }
 
 #[tokio::test]
@@ -124,7 +167,7 @@ async fn history_of_another_cluster_is_rejected() {
     let (_first, endpoints) = dev(clusters[0].path()).await;
     let mut running = ChildProcess::spawn("console", console(&endpoints));
     await_text(
-        &running.line("console http://").await,
+        &ConsoleUrl::read(&mut running).await,
         "/transactions",
         "The history begins",
     )

@@ -1,4 +1,4 @@
-//! Who can read the console: local users, or the users of an authenticating reverse proxy.
+//! Who can read the console: a local user who has its token, or the users of an authenticating reverse proxy.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::{fmt, io};
@@ -12,6 +12,8 @@ use axum::response::{IntoResponse as _, Response};
 use subtle::ConstantTimeEq as _;
 use synod_proto::secrets;
 use tokio::net::TcpListener;
+
+use crate::token::AccessToken;
 
 /// The console's conventional port, just below those of `synod dev`.
 pub const DEFAULT_PORT: u16 = 7400;
@@ -41,7 +43,13 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
 pub struct ConsoleListener {
     pub(crate) listener: TcpListener,
     address: SocketAddr,
-    pub(crate) proxy: Option<ReverseProxy>,
+    pub(crate) access: ConsoleAccess,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum ConsoleAccess {
+    Local(AccessToken),
+    Proxied(ReverseProxy),
 }
 
 /// A reverse proxy that authenticates the console's users. The console then rejects every request without its secret.
@@ -172,34 +180,44 @@ impl ConsoleListener {
 
     fn new(listener: TcpListener, proxy: Option<ReverseProxy>) -> io::Result<Self> {
         let address = listener.local_addr()?;
+        let access = match proxy {
+            Some(proxy) => ConsoleAccess::Proxied(proxy),
+            None => ConsoleAccess::Local(AccessToken::generate(address.port())?),
+        };
         Ok(Self {
             listener,
             address,
-            proxy,
+            access,
         })
     }
 
-    /// Returns the address for a browser or for the proxy, as `http://IP:PORT`.
+    /// Returns the address for the proxy, as `http://IP:PORT`, or for a browser, as `http://IP:PORT/?token=TOKEN`.
     #[must_use]
     pub fn url(&self) -> String {
-        format!("http://{}", self.address)
+        match &self.access {
+            ConsoleAccess::Local(token) => format!("http://{}/?{}", self.address, token.query()),
+            ConsoleAccess::Proxied(_) => format!("http://{}", self.address),
+        }
     }
 }
 
-/// Rejects requests that bypass the proxy or are for other hosts, that come from other sites, and that have other
+/// Rejects requests that bypass the proxy, lack the token or are for other hosts, that come from other sites, and that have other
 /// methods than GET and HEAD. Adds the [`SECURITY_HEADERS`].
 pub(crate) async fn check_request(
-    State(proxy): State<Option<ReverseProxy>>,
+    State(access): State<ConsoleAccess>,
     request: Request,
     next: Next,
 ) -> Response {
     let (headers, forbidden) = (request.headers(), |text| {
         (StatusCode::FORBIDDEN, text).into_response()
     });
-    let mut response = match &proxy {
-        Some(proxy) if let Some(rejection) = proxy.reject(headers) => rejection,
-        None if !headers.get(header::HOST).is_some_and(is_loopback) => {
+    let mut response = match &access {
+        ConsoleAccess::Proxied(proxy) if let Some(rejection) = proxy.reject(headers) => rejection,
+        ConsoleAccess::Local(_) if !headers.get(header::HOST).is_some_and(is_loopback) => {
             forbidden("the console serves only loopback hosts; open it as 127.0.0.1 or localhost\n")
+        }
+        ConsoleAccess::Local(token) if !token.admits(&request) => {
+            forbidden("open the URL that the console printed when it started, which ends with its token\n")
         }
         _ if is_embedded_by_another_site(headers) => forbidden("other sites can only link to the console\n"),
         _ if ![Method::GET, Method::HEAD].contains(request.method()) => {
@@ -211,8 +229,10 @@ pub(crate) async fn check_request(
             )
                 .into_response()
         }
-        Some(proxy) => proxy.relocate(next.run(request).await).await,
-        None => next.run(request).await,
+        ConsoleAccess::Proxied(proxy) => proxy.relocate(next.run(request).await).await,
+        ConsoleAccess::Local(token) => {
+            ([(header::SET_COOKIE, token.cookie())], next.run(request).await).into_response()
+        }
     };
     for (name, value) in SECURITY_HEADERS {
         response

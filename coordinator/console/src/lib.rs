@@ -1,7 +1,7 @@
 //! Synod's web console: read-only pages about a coordinator, its transactions and locks, and services' outboxes.
 //!
 //! The console is a client of the same RPCs as the `synod` binary, and uses its operator's credentials. It has no
-//! login, so it listens on loopback or behind a [`ReverseProxy`]. Instead of performing an action, a page shows the
+//! accounts, so it listens on loopback with a token, or behind a [`ReverseProxy`]. Instead of performing an action, a page shows the
 //! command for it. It follows the leader's history into a [`HistoryStore`], which outlasts a change of leader.
 //!
 //! Pages are rendered on the server with [`maud`], which escapes every interpolated value. A small script fetches
@@ -23,6 +23,7 @@ mod state;
 mod store;
 pub mod story;
 pub mod text;
+mod token;
 mod widgets;
 
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use axum::middleware;
 use axum::routing::get;
 use synod_proto::net::Connector;
 
+use access::ConsoleAccess;
 pub use access::{ConsoleListener, DEFAULT_PORT, ReverseProxy, SECRET_HEADER};
 pub use commands::ConnectionFlags;
 pub use outbox::OutboxSource;
@@ -76,7 +78,7 @@ impl Console {
     /// Serves the console until the future is dropped, or until the history cannot be written. Returns the reason for
     /// that, which has the kind `InvalidInput` if the history is another cluster's. An unavailable coordinator or database
     /// is reported on the pages that need it.
-    pub async fn serve(self, ConsoleListener { listener, proxy, .. }: ConsoleListener) -> io::Error {
+    pub async fn serve(self, ConsoleListener { listener, access, .. }: ConsoleListener) -> io::Error {
         let console = Arc::new(ConsoleState {
             poller: ClusterPoller::new(),
             flags: self.flags,
@@ -85,10 +87,8 @@ impl Console {
             shows_bodies: self.shows_bodies,
         });
         let mut router = routes("");
-        if let Some(prefix) = proxy
-            .as_ref()
-            .map(|proxy| &proxy.prefix)
-            .filter(|prefix| !prefix.is_empty())
+        if let ConsoleAccess::Proxied(ReverseProxy { prefix, .. }) = &access
+            && !prefix.is_empty()
         {
             // The fallback gets the requests from which the proxy has removed the prefix.
             let unprefixed = router.with_state(console.clone());
@@ -96,7 +96,7 @@ impl Console {
                 .route(prefix, get(pages::overview::page))
                 .fallback_service(unprefixed);
         }
-        let router = router.layer(middleware::from_fn_with_state(proxy, access::check_request));
+        let router = router.layer(middleware::from_fn_with_state(access, access::check_request));
         let monitor = OutboxMonitor::new(&console.outboxes);
         tokio::select! {
             error = console.follow() => error,

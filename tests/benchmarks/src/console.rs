@@ -7,6 +7,7 @@ use crate::results::Spread;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use synod_console::{HistoryLimits, HistoryStore};
+use synod_processes::console::ConsoleUrl;
 use synod_processes::metrics::get;
 use synod_processes::process::ChildProcess;
 use synod_proto::environment::WallClock;
@@ -34,7 +35,7 @@ pub(crate) async fn compare(paths: &ComparisonPaths) -> Result<(), ComparisonErr
             .arg(data)
             .kill_on_drop(true);
         let mut console = ChildProcess::spawn("console", console);
-        (console.line("console http://").await, console)
+        (ConsoleUrl::read(&mut console).await, console)
     };
     fill(&data[0], SIZES[0])?;
     fill(&data[1], SIZES[1])?;
@@ -140,11 +141,15 @@ fn fill(directory: &Path, count: u64) -> Result<(), ComparisonError> {
 }
 
 /// Returns the mean time of searches for orders that no earlier round has asked for.
-async fn search_ms(address: &str, size: u64, round: u64) -> Result<f64, ComparisonError> {
+async fn search_ms(url: &ConsoleUrl, size: u64, round: u64) -> Result<f64, ComparisonError> {
     let started_at = Instant::now();
     for number in 0..SEARCH_COUNT {
         let id = order_id(number * (size / SEARCH_COUNT) + round);
-        let page = get(address, &format!("/transactions?search=order%3D{id}")).await;
+        let page = get(
+            &url.address,
+            &url.target(&format!("/transactions?search=order%3D{id}")),
+        )
+        .await;
         page.filter(|(_, page)| page.contains("Committed"))
             .ok_or("the search found nothing")?;
     }

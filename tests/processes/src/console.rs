@@ -5,9 +5,45 @@ use crate::metrics::get;
 use crate::process::{ChildProcess, Signal};
 use crate::{STEP_TIMEOUT, eventually_within};
 
+/// The URL that a console prints, in its parts.
+#[derive(Clone, Debug)]
+pub struct ConsoleUrl {
+    /// `IP:PORT`.
+    pub address: String,
+    /// `token=TOKEN`.
+    query: String,
+}
+
+impl ConsoleUrl {
+    pub fn parse(url: &str) -> Self {
+        let parts = url.strip_prefix("http://").and_then(|rest| rest.split_once("/?"));
+        let (address, query) = parts.unwrap_or_else(|| panic!("`{url}` is not a URL with a token"));
+        Self {
+            address: address.to_owned(),
+            query: query.to_owned(),
+        }
+    }
+
+    /// Waits until the process prints its URL.
+    pub async fn read(process: &mut ChildProcess) -> Self {
+        Self::parse(&process.line("console").await)
+    }
+
+    /// Adds the token to a path, which may have a query.
+    pub fn target(&self, path: &str) -> String {
+        let separator = if path.contains('?') { '&' } else { '?' };
+        format!("{path}{separator}{}", self.query)
+    }
+
+    /// Returns the whole URL of a path, with the token.
+    pub fn page(&self, path: &str) -> String {
+        format!("http://{}{}", self.address, self.target(path))
+    }
+}
+
 /// A console on a free port. Dropping it kills the process.
 pub struct ConsoleProcess {
-    address: String,
+    url: ConsoleUrl,
     process: ChildProcess,
 }
 
@@ -18,7 +54,7 @@ impl ConsoleProcess {
         command.args(flags);
         let mut process = ChildProcess::start("console", command, cluster.directory());
         Self {
-            address: process.line("console http://").await,
+            url: ConsoleUrl::read(&mut process).await,
             process,
         }
     }
@@ -35,7 +71,9 @@ impl ConsoleProcess {
             3 * STEP_TIMEOUT,
             &format!("{phrases:?} on the page {path}"),
             async || {
-                let (_, page) = get(&self.address, path).await.filter(|(code, _)| *code == 200)?;
+                let (_, page) = get(&self.url.address, &self.url.target(path))
+                    .await
+                    .filter(|(code, _)| *code == 200)?;
                 let text = without_tags(&page);
                 // Ages change every second, and would flood the output of a failed test.
                 let words = text.replace(|one: char| one.is_ascii_digit(), "");

@@ -109,10 +109,7 @@ async fn check_only_dev_accepts(server: &PrivateServer, problems: &[&str]) {
     let mut dev = ChildProcess::start("dev", dev, directory.path());
     let console_url = DevOutput::read(&mut dev, &[]).await.console_url;
     wait_until_a_branch_begins(&socket).await;
-    let outboxes = reqwest::Url::parse(&console_url)
-        .unwrap()
-        .join("outboxes")
-        .unwrap();
+    let outboxes = synod_processes::console::ConsoleUrl::parse(&console_url).page("/outboxes");
     let page = reqwest::get(outboxes).await.unwrap().text().await.unwrap();
     assert!(page.contains("No queues"), "{page}");
     for problem in problems {

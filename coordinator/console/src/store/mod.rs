@@ -12,8 +12,8 @@ mod search;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::fs::{DirBuilder, File, Permissions};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -42,6 +42,9 @@ const FORMAT: u8 = 2;
 
 /// Bounds the memory for the file's pages. The operating system caches the rest.
 const CACHE_BYTES: usize = 32 << 20;
+
+/// The history has labels and error messages, so only its owner may read it.
+const FILE_MODE: u32 = 0o600;
 
 /// Bytes of file per byte of rows: pages are half full, and the file doubles when it grows.
 const FILE_OVERHEAD: u64 = 5;
@@ -116,8 +119,20 @@ impl HistoryStore {
         let path = directory.join("history.redb");
         let open = || {
             DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+            let mut options = File::options();
+            options
+                .read(true)
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .mode(FILE_MODE);
+            let file = options.open(&path)?;
+            // An existing file may be readable by others.
+            file.set_permissions(Permissions::from_mode(FILE_MODE))?;
             Self::new(
-                Database::builder().set_cache_size(CACHE_BYTES).create(&path)?,
+                Database::builder()
+                    .set_cache_size(CACHE_BYTES)
+                    .create_file(file)?,
                 limits,
             )
         };

@@ -10,6 +10,7 @@ mod webdriver;
 use std::fs;
 
 use serde_json::json;
+use synod_processes::console::ConsoleUrl;
 use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, command};
 
@@ -30,7 +31,7 @@ async fn console_shows_every_page_and_follows_a_failover() {
     open_page_follows_a_failover(&browser, &mut shop).await;
     assert_eq!(browser.take_errors().await, [""; 0]);
 
-    browser.open(&format!("{}/nowhere", shop.url)).await;
+    browser.open(&shop.url.page("/nowhere")).await;
     browser.wait_for_text("Page not found").await;
     browser.save("not-found").await;
     shop.console.kill().await;
@@ -60,7 +61,7 @@ async fn order_inventory_keeps_orders_flowing_in_its_console() {
         "--keep=data",
     ]);
     let mut example = ChildProcess::start("order_inventory", example, directory.path());
-    let url = example.line("console").await;
+    let url = ConsoleUrl::read(&mut example).await;
     for round in 1..=2 {
         let report = format!("round {round}: placed 14 of 16 orders");
         eventually(&report, async || {
@@ -76,14 +77,7 @@ async fn order_inventory_keeps_orders_flowing_in_its_console() {
         ("/outboxes", "billing"),
     ] {
         eventually(&format!("{path} shows `{text}`"), async || {
-            let page = client
-                .get(format!("{url}{path}"))
-                .send()
-                .await
-                .ok()?
-                .text()
-                .await
-                .ok()?;
+            let page = client.get(url.page(path)).send().await.ok()?.text().await.ok()?;
             page.contains(text).then_some(())
         })
         .await;
@@ -148,7 +142,7 @@ async fn every_page_renders(browser: &Browser, shop: &Shop) {
         ("audit", "/audit", &[&format!("the export {MARKUP} hangs")]),
     ];
     for (name, path, texts) in pages {
-        browser.open(&format!("{}{path}", shop.url)).await;
+        browser.open(&shop.url.page(&path)).await;
         for text in texts {
             browser.wait_for_text(text).await;
         }
@@ -170,7 +164,7 @@ async fn every_page_renders(browser: &Browser, shop: &Shop) {
                     origins: [...new Set(performance.getEntriesByType('resource').map((one) => new URL(one.name).origin))],
                 }",
             );
-            let expected = json!({ "width": width, "isDark": scheme == "dark", "injectedCount": 0, "origins": [shop.url] });
+            let expected = json!({ "width": width, "isDark": scheme == "dark", "injectedCount": 0, "origins": [format!("http://{}", shop.url.address)] });
             assert_eq!(observed.await, expected, "{name}-{variant}");
         }
         assert_eq!(browser.take_errors().await, [""; 0], "{name}");
@@ -178,11 +172,11 @@ async fn every_page_renders(browser: &Browser, shop: &Shop) {
 }
 
 async fn keyboard_reaches_pages_and_commands(browser: &Browser, shop: &Shop) {
-    browser.open(&shop.url).await;
+    browser.open(&shop.url.page("/")).await;
     activate(browser, "Skip to content").await;
     browser.wait_for("document.activeElement.id === 'main'").await;
 
-    browser.open(&shop.url).await;
+    browser.open(&shop.url.page("/")).await;
     activate(browser, "Transactions").await;
     browser
         .wait_for("location.pathname === '/transactions' && document.readyState === 'complete'")
@@ -194,7 +188,7 @@ async fn keyboard_reaches_pages_and_commands(browser: &Browser, shop: &Shop) {
     activate(browser, "order=o-17").await;
     browser.wait_for_text("This transaction was slow").await;
 
-    browser.open(&format!("{}/locks", shop.url)).await;
+    browser.open(&shop.url.page("/locks")).await;
     activate(browser, "Release").await;
     browser.wait_for_text(&format!("'closing/{MARKUP}'")).await;
 }
@@ -213,7 +207,7 @@ async fn activate(browser: &Browser, text: &str) {
 }
 
 async fn refresh_keeps_focus_and_typed_text(browser: &Browser, shop: &Shop) {
-    browser.open(&format!("{}/transactions", shop.url)).await;
+    browser.open(&shop.url.page("/transactions")).await;
     browser.press("/order=").await;
     shop.commit("o-18").await;
     browser.wait_for_text("order=o-18").await;
@@ -223,7 +217,7 @@ async fn refresh_keeps_focus_and_typed_text(browser: &Browser, shop: &Shop) {
 }
 
 async fn open_page_follows_a_failover(browser: &Browser, shop: &mut Shop) {
-    browser.open(&shop.url).await;
+    browser.open(&shop.url.page("/")).await;
     browser.wait_for_text("Degraded").await;
     shop.discard_dead_letter().await;
     browser.wait_for_text("The cluster is healthy").await;
@@ -240,20 +234,18 @@ async fn open_page_follows_a_failover(browser: &Browser, shop: &mut Shop) {
     shop.cluster.kill(leader).await;
     browser.wait_for_text("Unavailable").await;
     browser.save("no-quorum").await;
-    browser
-        .open(&format!("{}/transactions?search=o-17", shop.url))
-        .await;
+    browser.open(&shop.url.page("/transactions?search=o-17")).await;
     browser.wait_for_text("order=o-17").await;
-    browser.open(&shop.url).await;
+    browser.open(&shop.url.page("/")).await;
 
     shop.cluster.start_replica(killed).await;
     shop.cluster.start_replica(leader).await;
     browser.wait_for_text("The cluster is healthy").await;
     browser
-        .open(&format!("{}/transactions/{}", shop.url, shop.slow))
+        .open(&shop.url.page(&format!("/transactions/{}", shop.slow)))
         .await;
     browser.wait_for_text("This transaction was slow").await;
-    browser.open(&format!("{}/transactions", shop.url)).await;
+    browser.open(&shop.url.page("/transactions")).await;
     browser.wait_for_text("The history has gaps").await;
     browser.save("gaps").await;
 }

@@ -7,6 +7,7 @@ use synod::outbox::{Admin, MessageFilter, MessageState};
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_processes::cluster::Cluster;
+use synod_processes::console::ConsoleUrl;
 use synod_processes::process::{ChildProcess, Signal};
 use synod_processes::{STEP_TIMEOUT, eventually, eventually_within};
 
@@ -16,7 +17,7 @@ use crate::webdriver::{Browser, ENTER};
 struct Operator {
     browser: Browser,
     console: ChildProcess,
-    url: String,
+    url: ConsoleUrl,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -36,7 +37,7 @@ async fn operator_finds_a_dead_capture_a_blocker_and_an_order_from_before_a_fail
         url,
     };
     place_with_retries(&shop, "A1").await;
-    operator.browser.open(&operator.url).await;
+    operator.browser.open(&operator.url.page("/")).await;
     operator.browser.wait_for_text("The cluster is healthy").await;
     healthy_order(&operator, &shop).await;
     dead_capture(&operator, &shop).await;
@@ -86,7 +87,7 @@ async fn healthy_order(operator: &Operator, shop: &ShopDeployment) {
         )
         .await;
     operator.save_wide_and_narrow("order-healthy").await;
-    operator.browser.open(&operator.url).await;
+    operator.browser.open(&operator.url.page("/")).await;
 }
 
 async fn dead_capture(operator: &Operator, shop: &ShopDeployment) {
@@ -115,7 +116,7 @@ async fn dead_capture(operator: &Operator, shop: &ShopDeployment) {
         ["confirm", "dead"]
     );
 
-    browser.open(&operator.url).await;
+    browser.open(&operator.url.page("/")).await;
     browser.click("#health a").await;
     browser
         .wait_for_text("This is the confirm of the step payment")
@@ -259,14 +260,14 @@ async fn blocked_order(operator: &Operator, shop: &ShopDeployment) {
     );
     browser.save("order-running").await;
     holder.abort("a test").await.unwrap();
-    browser.open(&format!("{}/transactions", operator.url)).await;
+    browser.open(&operator.url.page("/transactions")).await;
     operator.save_wide_and_narrow("orders").await;
 }
 
 impl Operator {
     /// Takes two clicks from the overview. All attempts must be one row.
     async fn open_order(&self, id: &str) {
-        self.browser.open(&self.url).await;
+        self.browser.open(&self.url.page("/")).await;
         self.browser.click("#search").await;
         self.browser.press(&format!("{id}{ENTER}")).await;
         let is_found = "location.search !== '' && document.querySelectorAll('#results tbody').length === 1";
@@ -278,7 +279,7 @@ impl Operator {
     }
 
     async fn open(&self, path: &str) {
-        self.browser.open(&format!("{}{path}", self.url)).await;
+        self.browser.open(&self.url.page(path)).await;
     }
 
     /// Waits until the first element that matches a CSS selector has all of these texts.
@@ -314,7 +315,7 @@ impl Operator {
     }
 }
 
-async fn start_console(shop: &ShopDeployment) -> (ChildProcess, String) {
+async fn start_console(shop: &ShopDeployment) -> (ChildProcess, ConsoleUrl) {
     let mut command = shop
         .cluster
         .cli_command(None, &["console", "--port", "0", "--data"]);
@@ -323,7 +324,7 @@ async fn start_console(shop: &ShopDeployment) -> (ChildProcess, String) {
         command.args(["--database", &shop.databases[service]]);
     }
     let mut console = ChildProcess::start("console", command, shop.cluster.directory());
-    let url = console.line("console").await;
+    let url = ConsoleUrl::read(&mut console).await;
     (console, url)
 }
 

@@ -10,6 +10,7 @@ use synod::stores::redb::RedbDatabase;
 use synod::{Attached, BoxError, Gtid, Participant, RetryOptions, Transaction};
 use synod_conformance::PrivateServer;
 use synod_processes::cluster::Cluster;
+use synod_processes::console::ConsoleUrl;
 use synod_processes::process::ChildProcess;
 use tempfile::TempDir;
 
@@ -19,7 +20,7 @@ pub(crate) const MARKUP: &str = "<i>x</i>";
 pub(crate) struct Shop {
     pub(crate) cluster: Cluster,
     pub(crate) console: ChildProcess,
-    pub(crate) url: String,
+    pub(crate) url: ConsoleUrl,
     pub(crate) retried: Gtid,
     pub(crate) slow: Gtid,
     pub(crate) aborted: Gtid,
@@ -43,7 +44,7 @@ impl Shop {
         publish_dead_letter(&database_url).await;
         let command = cluster.cli_command(None, &["console", "--port", "0", "--database", &database_url]);
         let mut console = ChildProcess::start("console", command, directory.path());
-        let url = console.line("console").await;
+        let url = ConsoleUrl::read(&mut console).await;
 
         let participant = cluster.participant().await;
         let open = |file: &str| RedbDatabase::open(directory.path().join(file)).unwrap();
