@@ -103,6 +103,33 @@ async fn unsafe_or_wrong_configuration_is_rejected() {
     }
 }
 
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn http_source_listens_beyond_loopback_only_if_it_is_declared_insecure() {
+    let server = synod_conformance::PrivateServer::postgres().unwrap();
+    let (url, directory) = (server.create_database("a").unwrap(), tempfile::tempdir().unwrap());
+    let agent = |is_insecure: &str| {
+        let mut agent = command("synod");
+        agent
+            .args(["agent", "--name=orders", "--database", &url])
+            .env("SYNOD_LISTEN", directory.path().join("agent.sock"))
+            .env("SYNOD_SOURCES__WEB__URL", "http://0.0.0.0:0")
+            .env("SYNOD_SOURCES__WEB__TOPICS", "placed")
+            .env("SYNOD_SOURCES__WEB__TOKEN", "a-token-of-this-test")
+            .env("SYNOD_SOURCES__WEB__INSECURE", is_insecure);
+        agent
+    };
+    let refused = process::run(agent("false")).await;
+    let stderr = String::from_utf8(refused.stderr).unwrap();
+    assert!(
+        refused.status.code() == Some(3) && stderr.contains("`insecure = true`"),
+        "{stderr}"
+    );
+
+    let mut running = process::ChildProcess::start("agent", agent("true"), directory.path());
+    assert!(running.line("source web").await.starts_with("0.0.0.0:"));
+}
+
 /// With a default, two services on one database would share their messages and steps.
 #[tokio::test]
 async fn agent_does_not_start_without_a_name() {

@@ -100,6 +100,8 @@ pub(crate) struct Endpoint {
     pub(crate) id_header: Option<String>,
     /// Whether an HTTP source drops a repeated id whatever its body.
     pub(crate) trust_id: bool,
+    /// Whether an HTTP source may listen beyond loopback, although it does not encrypt.
+    pub(crate) insecure: bool,
     /// HTTP's bearer token.
     pub(crate) token: Option<String>,
     /// RabbitMQ's exchange.
@@ -295,7 +297,7 @@ fn set(table: &mut Table, path: &[&str], text: &str) -> Result<(), String> {
             key,
             text.parse::<i64>().map_err(|error| error.to_string())?.into(),
         ),
-        [key @ ("optional" | "trust_id")] => (
+        [key @ ("insecure" | "optional" | "trust_id")] => (
             key,
             text.parse::<bool>().map_err(|error| error.to_string())?.into(),
         ),

@@ -18,7 +18,8 @@ impl Endpoint {
     fn scheme(&self) -> Result<String, BoxError> {
         let url = secrets::read("the URL", &self.url)?;
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
-        let has_http_key = self.token.is_some() || self.max_requests.is_some() || self.trust_id;
+        let has_http_key =
+            self.token.is_some() || self.max_requests.is_some() || self.trust_id || self.insecure;
         let is_unused = match scheme {
             "http" | "https" => self.exchange.is_some() || !self.properties.is_empty(),
             "kafka" => self.exchange.is_some() || has_http_key,
@@ -31,7 +32,7 @@ impl Endpoint {
         };
         if is_unused {
             return Err(
-                "`token`, `max_requests` and `trust_id` apply only to HTTP, `exchange` to RabbitMQ, and `properties` to Kafka".into(),
+                "`token`, `max_requests`, `trust_id` and `insecure` apply only to HTTP, `exchange` to RabbitMQ, and `properties` to Kafka".into(),
             );
         } else if scheme == "kafka" && !is_address(rest) {
             return Err(
@@ -58,8 +59,8 @@ impl Endpoint {
     }
 
     pub(super) fn consumer(&self, name: &str) -> Result<Consumer, BoxError> {
-        if self.id_header.is_some() || self.trust_id {
-            return Err("`id_header` and `trust_id` apply only to a source".into());
+        if self.id_header.is_some() || self.trust_id || self.insecure {
+            return Err("`id_header`, `trust_id` and `insecure` apply only to a source".into());
         }
         let consumer = match &*self.scheme()? {
             #[cfg(feature = "full")]
@@ -144,6 +145,13 @@ impl Endpoint {
             .map_err(|error| cannot_listen(address, &error))?;
         if self.token.is_none() && !bound.ip().is_loopback() {
             return Err(problem("beyond loopback it needs a `token`".into()));
+        }
+        if !self.insecure && !bound.ip().is_loopback() {
+            return Err(problem(
+                "beyond loopback its token and its messages would cross the network in clear; listen on loopback behind a proxy \
+                 that terminates TLS, or set `insecure = true` if the network is trusted or encrypted"
+                    .into(),
+            ));
         }
         tokio::spawn(axum::serve(listener, routes).into_future());
         Ok(Some(bound.to_string()))
