@@ -26,7 +26,7 @@
 //! ```
 //!
 //! A handler succeeds if it responds with a 2xx status. Any other status rolls back its branches. Report an
-//! error with its [`http_status`], which after a deadlock, for example, asks the caller to retry the whole
+//! error with [`error_response`], whose status after a deadlock, for example, asks the caller to retry the whole
 //! transaction. If the response is a short `text/plain` message, operators see it as the cause of the abort.
 //! After a step, the layer [replaces the statuses](crate::TransactionHandle::response_status) that proxies repeat.
 //! A route that also serves requests outside a transaction is listed as [optional](TransactionLayer::optional) or
@@ -38,11 +38,13 @@
 //!
 //! # Rejections
 //! The layer, the extractor and [`Error`] respond with `application/problem+json` (RFC 9457), and with the status that
-//! [`http_status`] returns.
+//! [`http_status`] returns. Only a caller in the transaction gets the error's text. Any other client gets a reference, under
+//! which the service logs the error. [`error_response`] does the same for an error of your own type.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
 
+use ::axum::extract::MatchedPath;
 use axum_core::body::Body;
 use axum_core::extract::{FromRequestParts, OptionalFromRequestParts, Request};
 use axum_core::response::{IntoResponse, Response};
@@ -55,8 +57,10 @@ use synod_proto::limits::MAX_TEXT_BYTES;
 use tower::{Layer, Service};
 
 use crate::call::{AcceptedCall, CONTEXT_HEADER, IncomingCall, JoiningRoutes, RouteMode, VOTES_HEADER};
-use crate::error::http_status;
+use crate::confinement::{WorkKind, current_work};
+use crate::error::public::{is_addressed_to_client, public_message};
 use crate::error::text::error_message;
+use crate::error::{AsError, http_status};
 use crate::session::Participant;
 use crate::transaction::Error;
 
@@ -179,9 +183,14 @@ where
 
     fn call(&mut self, mut request: Request) -> Self::Future {
         let route = format!("{} {}", request.method(), request.uri().path());
-        let (route, mode) = match self.routes.find(&route, request.headers()) {
+        let name = match request.extensions().get::<MatchedPath>() {
+            Some(pattern) => format!("{} {}", request.method(), pattern.as_str()),
+            None => format!("a {} route", request.method()),
+        };
+        let is_callee = request.headers().contains_key(CONTEXT_HEADER);
+        let (route, mode) = match self.routes.find(&route, &name, request.headers()) {
             Ok(found) => found,
-            Err(rejected) => return Box::pin(std::future::ready(Ok(rejected.into_response()))),
+            Err(rejected) => return Box::pin(std::future::ready(Ok(problem(&rejected, is_callee)))),
         };
         request.extensions_mut().insert(UnderLayer);
         // A nested router has the layer too. The outer one votes for the call.
@@ -194,11 +203,11 @@ where
         {
             Ok(Some(call)) => call,
             Ok(None) => return Box::pin(self.inner.call(request).map_ok(IntoResponse::into_response)),
-            Err(rejected) => return Box::pin(std::future::ready(Ok(rejected.into_response()))),
+            Err(rejected) => return Box::pin(std::future::ready(Ok(problem(&rejected, is_callee)))),
         };
         call.attach(request.extensions_mut());
         // A service to which the handler passed this on would join too, and its vote would be lost.
-        let is_callee = request.headers_mut().remove(CONTEXT_HEADER).is_some();
+        request.headers_mut().remove(CONTEXT_HEADER);
         let handler = self.inner.call(request);
         Box::pin(async move {
             let txn = call.handle();
@@ -213,7 +222,7 @@ where
             let (result, headers) = call.serve(handler, |(_, failure)| failure.clone()).await;
             let mut response = match result {
                 Ok((response, _)) => response,
-                Err(error) => with_safe_status(error.into_response()),
+                Err(error) => with_safe_status(problem(&error, is_callee)),
             };
             response.headers_mut().remove(VOTES_HEADER);
             response.headers_mut().extend(headers);
@@ -298,18 +307,34 @@ impl<S: Sync> OptionalFromRequestParts<S> for IncomingCall {
 /// See [Rejections](crate::axum#rejections).
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
-        let (status, detail) = (http_status(&self), error_message(&self));
-        let problem = serde_json::json!({
-            "title": status.canonical_reason(),
-            "status": status.as_u16(),
-            "detail": detail,
-        });
-        let headers = [
-            (CONTENT_TYPE, "application/problem+json"),
-            (CACHE_CONTROL, "no-store"),
-        ];
-        let mut response = (status, headers, problem.to_string()).into_response();
-        response.extensions_mut().insert(ProblemDetail(detail));
-        response
+        error_response(&self)
     }
+}
+
+/// Responds with an error's [`http_status`]. A caller in the transaction gets the error's text. Any other client gets only a
+/// reference, under which the error is logged, because the text can name hosts, tables and other users' transactions.
+///
+/// Use it for the errors of Synod, sqlx and reqwest. Respond to a refusal, such as "out of stock", with your own message.
+pub fn error_response<M>(error: &impl AsError<M>) -> Response {
+    problem(error.as_error(), current_work() == Some(WorkKind::Callee))
+}
+
+fn problem(error: &(dyn std::error::Error + 'static), is_callee: bool) -> Response {
+    let (status, message) = (http_status(error), error_message(error));
+    let detail = match is_callee || is_addressed_to_client(error) {
+        true => message.clone(),
+        false => public_message(error),
+    };
+    let problem = serde_json::json!({
+        "title": status.canonical_reason(),
+        "status": status.as_u16(),
+        "detail": detail,
+    });
+    let headers = [
+        (CONTENT_TYPE, "application/problem+json"),
+        (CACHE_CONTROL, "no-store"),
+    ];
+    let mut response = (status, headers, problem.to_string()).into_response();
+    response.extensions_mut().insert(ProblemDetail(message));
+    response
 }

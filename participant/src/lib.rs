@@ -135,6 +135,7 @@
 mod access;
 mod admin;
 mod clock;
+mod confinement;
 mod error;
 mod panic;
 mod pruning;
@@ -206,6 +207,7 @@ pub mod agent;
 pub mod testing;
 
 pub use call::IncomingCall;
+pub use confinement::outside;
 pub use error::{
     AbortError, AsError, AttachError, BoxError, CompletionError, ConnectError, OutcomeError, http_status,
     is_retryable,

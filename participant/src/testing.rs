@@ -36,7 +36,7 @@ use crate::error::{BoxError, ConnectError};
 use crate::session::Participant;
 use crate::transaction::Error;
 
-/// How long [`call_route`] waits for the route's writes to become visible. A busy machine can exceed the default of 1 s.
+/// How long [`call_route`] waits for the route's writes to become visible, if the commit has returned before.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A real coordinator with one replica, which runs on the current tokio runtime and listens on a free loopback

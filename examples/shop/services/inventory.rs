@@ -95,7 +95,6 @@ impl IntoResponse for AppError {
             let code = [("error-code", "out-of-stock")];
             return (StatusCode::UNPROCESSABLE_ENTITY, code, self.to_string()).into_response();
         }
-        tracing::warn!(error = %self, "a request failed");
-        (synod::http_status(&self), self.to_string()).into_response()
+        synod::axum::error_response(&self)
     }
 }

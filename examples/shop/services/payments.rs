@@ -126,11 +126,8 @@ impl IntoResponse for AppError {
         let status = match &self {
             Self::Declined => StatusCode::PAYMENT_REQUIRED,
             Self::Barrier(Cancelled | Confirmed | NotTried | Mismatch | Expired) => StatusCode::CONFLICT,
-            _ => synod::http_status(&self),
+            _ => return synod::axum::error_response(&self),
         };
-        if status.is_server_error() {
-            tracing::warn!(error = %self, "a request failed");
-        }
         (status, self.to_string()).into_response()
     }
 }

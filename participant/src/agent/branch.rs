@@ -120,20 +120,42 @@ impl ScopeBranches {
             let start = Duration::from_micros(report.start_us);
             let age = self.opened_at.elapsed().saturating_sub(start);
             result = result.and(self.accept_offer(&name, Some(age)).await);
-            match (self.find(&name), report.receipt) {
-                (Some(begun), Some(receipt)) => begun.branch.on_receipt(&receipt),
-                (Some(_), None) => {}
-                (None, _) => {
-                    let text =
-                        format!("the SDK reported a branch on `{name}`, but has no valid scripts for it");
-                    result = result.and(Err(Failure::invalid(text)));
-                }
+            match (self.reported(&name), report.receipt) {
+                (Ok(begun), Some(receipt)) => begun.branch.on_receipt(&receipt),
+                (Ok(_), None) => {}
+                (Err(failure), _) => result = result.and(Err(failure)),
             }
         }
         for (offered, _) in std::mem::take(&mut self.offered).into_values() {
             self.txn.withdraw_offer(offered.branch.context.branch);
         }
         result
+    }
+
+    /// Returns the branch that the SDK has named, whether it is begun or only offered.
+    pub(super) fn reported(&self, name: &str) -> Result<&ScopeBranch, Failure> {
+        let offered = self.offered.get(name).map(|(offered, _)| offered);
+        self.find(name).or(offered).ok_or_else(|| {
+            Failure::invalid(format!(
+                "the SDK reported a branch on `{name}`, but has no valid scripts for it"
+            ))
+        })
+    }
+
+    /// Returns whether one of the reported branches may have a snapshot that its later reads see.
+    pub(super) async fn may_have_snapshot(&self, reports: &BranchReports) -> Result<bool, Failure> {
+        for (name, report) in reports {
+            let ScopeBranch { database, branch } = self.reported(name)?;
+            let has_statements = report.has_statements != Some(false);
+            if database
+                .scripts()
+                .may_have_snapshot(branch.enlistment.tag, has_statements)
+                .await?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Adds the remaining offers to the transaction. If the SDK has not reported, it may have taken any, and they need the abort.

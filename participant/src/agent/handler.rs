@@ -181,7 +181,7 @@ struct Handler<'a> {
 }
 
 /// What an `end` says.
-struct Ending {
+struct EndRequest {
     result: JobResult,
     asks_for_next: bool,
 }
@@ -212,7 +212,7 @@ impl<'a> Handler<'a> {
         client: &mut Client,
         job: Option<JobDescription>,
         mut give_up: impl FnMut(AppError),
-    ) -> Result<Ending, ConnectionClosed> {
+    ) -> Result<EndRequest, ConnectionClosed> {
         let _open = self.service.open_scope();
         let timeout_ms = millis(self.timeout);
         let lock_timeout_ms = job.is_none().then(|| millis(self.service.lock_timeout));
@@ -249,7 +249,7 @@ impl<'a> Handler<'a> {
                     next,
                     ..
                 } => {
-                    return Ok(Ending {
+                    return Ok(EndRequest {
                         result: self.end(error, branches.unwrap_or_default()).await,
                         asks_for_next: next == Some(true),
                     });
@@ -282,11 +282,16 @@ impl<'a> Handler<'a> {
     }
 
     fn timed_out(&self) -> AppError {
+        let is_batch = matches!(self.record, Some(Record::Messages(_, [_, _, ..])));
+        let advice = match is_batch {
+            true => "each message of the batch will run again alone",
+            false => "if it needs longer, raise its timeout",
+        };
         AppError {
             // A batch is probably waiting for the rows of another one. The scheduler then runs them one at a time.
-            retryable: matches!(self.record, Some(Record::Messages(_, [_, _, ..]))),
+            retryable: is_batch,
             ..AppError::new(format!(
-                "the handler timed out after {:?}; if it needs longer, raise its timeout",
+                "the handler timed out after {:?}; {advice}",
                 self.timeout
             ))
         }

@@ -12,7 +12,7 @@ use synod_proto::text::{redact_urls, truncate_text};
 
 use crate::call::RouteMode;
 use crate::error::sql::{is_outage_before_work, is_transient_code};
-use crate::error::text::error_message;
+use crate::error::text::{database_label, error_message};
 use crate::error::{ErrorClass, caused_by, http_status};
 use crate::resource::ResourceError;
 use crate::steps::{BarrierError, Phase, StepId};
@@ -129,6 +129,7 @@ pub(super) enum Request {
     },
     Lock {
         name: String,
+        branches: Option<BranchReports>,
     },
     Output {
         output: String,
@@ -136,6 +137,7 @@ pub(super) enum Request {
     End {
         error: Option<AppError>,
         branches: Option<BranchReports>,
+        undone: Option<UndoneWork>,
         /// Whether a callee has after-commit hooks.
         hooks: Option<bool>,
         /// Whether a worker asks for its next job.
@@ -201,6 +203,19 @@ pub(super) struct BranchReport {
     /// Counted from the reply that opened the scope.
     pub(super) start_us: u64,
     pub(super) receipt: Option<String>,
+    /// Whether the application has started a statement on it.
+    pub(super) has_statements: Option<bool>,
+}
+
+/// The content of the savepoints that the application has rolled back, beside the statements on their own databases.
+#[derive(Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub(super) struct UndoneWork {
+    pub(super) calls: Vec<String>,
+    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    pub(super) steps: Vec<StepId>,
+    pub(super) databases: Vec<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -270,6 +285,8 @@ pub(super) struct AppError {
     pub(super) message: String,
     /// A database's SQLSTATE (PostgreSQL) or error number (MySQL).
     pub(super) code: Option<String>,
+    pub(super) table: Option<String>,
+    pub(super) constraint: Option<String>,
     /// The SDK knows it to be a conflict or an outage, such as a broken connection.
     pub(super) retryable: bool,
     /// The pool has refused a connection, because its queue is too long.
@@ -310,6 +327,15 @@ impl AppError {
                 "the application's database did not begin the transaction in time: {self}"
             ))
         }
+    }
+
+    /// Marks the message of a database's error, so that timelines omit it. One of a `begin` script has no parameters.
+    pub(super) fn labelled(mut self) -> Self {
+        if let Some(code) = self.code.as_deref().filter(|_| !self.precedes_work()) {
+            let label = database_label(code, self.table.as_deref(), self.constraint.as_deref());
+            self.message.insert_str(0, &label);
+        }
+        self
     }
 
     /// Returns whether a new transaction may succeed.

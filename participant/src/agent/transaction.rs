@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use serde_json::value::RawValue;
+use synod_participant_core::scope::SavepointWork;
 use synod_participant_core::slots::STALL_TIME;
 use synod_proto::ids::{CallId, Gtid};
 use tokio::time::{Instant, sleep, timeout};
@@ -16,6 +17,7 @@ use super::connection::{Client, ConnectionClosed};
 use super::database::TERMINATION_GRACE;
 use super::protocol::{
     AppError, Begin, BranchReports, Failure, FailureKind, Headers, Request, RouteFields, TIMER_SLACK,
+    UndoneWork,
 };
 use super::reply::{Reply, ResolvedOutcome, ScopeReport, millis};
 use super::service::Service;
@@ -27,7 +29,7 @@ use crate::steps::external::{FinishTry, TryRequest};
 use crate::steps::{Phase, StepId};
 use crate::trace::headers::{TRACEPARENT, TRACESTATE, read_from_request};
 use crate::trace::spans;
-use crate::transaction::{Contention, Error, Transaction, TransactionHandle};
+use crate::transaction::{Contention, Error, LOCK_AFTER_SNAPSHOT, Transaction, TransactionHandle};
 
 /// How long the reply to a failed `end` waits for the rollbacks, so that the next attempt finds the rows free.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(1);
@@ -343,13 +345,16 @@ impl<'a> Work<'a> {
             if let Request::End {
                 error,
                 branches,
+                undone,
                 hooks,
                 next: _,
             } = request
             {
                 self.needs_ticket =
                     hooks == Some(true) && self.initiator.is_none() && !self.txn.scope().is_read_only();
-                let ended = self.on_end(error, branches.unwrap_or_default()).await;
+                let ended = self
+                    .on_end(error, branches.unwrap_or_default(), undone.unwrap_or_default())
+                    .await;
                 return Ok(ended.unwrap_or_else(WorkEnd::Rejected));
             }
             // The scope's expiry interrupts only this request. The scope still ends with the application's `end`.
@@ -366,7 +371,12 @@ impl<'a> Work<'a> {
         }
     }
 
-    async fn on_end(&mut self, error: Option<AppError>, branches: BranchReports) -> Result<WorkEnd, Failure> {
+    async fn on_end(
+        &mut self,
+        error: Option<AppError>,
+        branches: BranchReports,
+        undone: UndoneWork,
+    ) -> Result<WorkEnd, Failure> {
         let reported = self.branches.on_reported(branches).await;
         self.txn.scope().check_overlap_after_work()?;
         self.txn.scope().check_deadlock()?;
@@ -374,13 +384,29 @@ impl<'a> Work<'a> {
             if error.overloaded {
                 self.txn.on_refused();
             }
-            return Ok(WorkEnd::Failed(error));
+            return Ok(WorkEnd::Failed(error.labelled()));
         }
         reported?;
+        self.on_undone(undone)?;
         if self.needs_ticket {
             self.branches.ensure_one(self.service).await?;
         }
         Ok(WorkEnd::Prepared)
+    }
+
+    fn on_undone(&self, undone: UndoneWork) -> Result<(), Failure> {
+        for call in &undone.calls {
+            self.txn
+                .on_savepoint_rollback(SavepointWork::Call(call_id(call)?));
+        }
+        for id in undone.steps {
+            self.txn.on_savepoint_rollback(SavepointWork::Step(id));
+        }
+        for name in &undone.databases {
+            let call = self.branches.reported(name)?.branch.context.branch.call;
+            self.txn.on_savepoint_rollback(SavepointWork::Call(call));
+        }
+        Ok(())
     }
 
     /// Fails the calls and tries that are still open.
@@ -446,13 +472,13 @@ impl<'a> Work<'a> {
                     .tries
                     .remove(&id)
                     .ok_or_else(|| Failure::invalid(format!("no try {id} is open")))?;
-                match &error {
+                match &error.map(AppError::labelled) {
                     Some(error) => finish(Err(error))?,
                     None => finish(Ok(output.map(RawValue::from_string).transpose()?))?,
                 }
                 Reply::Empty {}
             }
-            Request::Lock { name } => self.lock(name).await?,
+            Request::Lock { name, branches } => self.lock(name, &branches.unwrap_or_default()).await?,
             _ => return Ok(None),
         }))
     }
@@ -535,7 +561,7 @@ impl<'a> Work<'a> {
         Ok(Reply::Try { id, key })
     }
 
-    async fn lock(&mut self, name: String) -> Result<Reply, Failure> {
+    async fn lock(&mut self, name: String, branches: &BranchReports) -> Result<Reply, Failure> {
         let txn = self
             .initiator
             .ok_or_else(|| Failure::invalid("only the initiator of a transaction can take a lock"))?;
@@ -543,6 +569,9 @@ impl<'a> Work<'a> {
             return Err(Failure::invalid("a read-only route cannot take a lock"));
         }
         if !self.locks.contains_key(&name) {
+            if self.branches.may_have_snapshot(branches).await? {
+                return Err(Failure::invalid(LOCK_AFTER_SNAPSHOT));
+            }
             let acquiring = async {
                 let lock = self
                     .service

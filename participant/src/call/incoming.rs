@@ -217,7 +217,8 @@ impl IncomingCall {
     }
 
     /// Runs `hook` in the background once this handler's branches have committed, for example to evict a cache entry. It
-    /// runs at most once, after earlier hooks, and never for an aborted, discarded or duplicate execution. In a read-only
+    /// runs at most once, after earlier hooks, and never for an aborted, discarded or duplicate execution. The rollback of a
+    /// savepoint drops the hooks that were added in it. In a read-only
     /// route, it runs once the handler has succeeded.
     ///
     /// The hook is lost if this process exits, or if the branches have not committed one minute after the deadline. An
@@ -293,9 +294,9 @@ impl AcceptedCall {
     /// handler's response, and returns an error message unless the response reports success.
     ///
     /// Returns the handler's response, or an error to send in its place, and the headers to add to either.
-    /// There is an error if the handler panicked, if it was cancelled because it held a guard at the
-    /// deadline, if branches overlap, if it is a deadlock's victim, or if it reported success although the call cannot
-    /// commit. A handler that holds no guard is not cancelled.
+    /// There is an error if the handler panicked, if it was cancelled because it used a database's pool or held a guard
+    /// at the deadline, if branches overlap, if it is a deadlock's victim, or if it reported success although the call cannot
+    /// commit. The deadline does not cancel a handler that holds no guard.
     pub async fn serve<T>(
         self,
         handler: impl Future<Output = T>,
@@ -371,6 +372,7 @@ impl AcceptedCall {
                 contention: scope.contention().filter(|_| is_retryable),
                 votes,
                 has_run_step: scope.may_have_run_step(),
+                route: scope.route_name(),
                 timeline: scope.timeline(),
             };
             headers.insert(VOTES_HEADER, encode_votes(&context, response));

@@ -169,6 +169,7 @@ impl OutgoingCall {
         let mut response = read_votes(headers, self.pending.context())?;
         if let Some(response) = &mut response {
             self.pending.timeline = std::mem::take(&mut response.timeline);
+            self.pending.route = std::mem::take(&mut response.route);
             self.pending.contention = response.contention.take();
             if !response.has_run_step {
                 self.pending.rule_out_step();

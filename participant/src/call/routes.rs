@@ -22,10 +22,12 @@ impl JoiningRoutes {
         self.is_complete |= mode == RouteMode::Required;
     }
 
-    /// Returns the name and the mode of a route. Rejects a request that carries a transaction, unless its route joins.
+    /// Returns the pattern and the mode of a request's route. One that is not listed is called `name`, which has no values of
+    /// the request. Rejects a request that carries a transaction, unless its route joins.
     pub(crate) fn find<'a>(
         &'a self,
-        route: &'a str,
+        route: &str,
+        name: &'a str,
         headers: &HeaderMap,
     ) -> Result<(&'a str, RouteMode), Error> {
         let matching = self
@@ -39,12 +41,12 @@ impl JoiningRoutes {
             Some((pattern, mode)) => Ok((pattern, *mode)),
             None if self.is_complete && headers.contains_key(CONTEXT_HEADER) => {
                 Err(Error::InvalidContext(format!(
-                    "`{route}` does not join transactions, but this request carries one; have its handler use `IncomingCall` and \
+                    "`{name}` does not join transactions, but this request carries one; have its handler use `IncomingCall` and \
                  list it in the layer's `joining`, or call it outside the transaction; \
                  see https://synod.example/blob/main/coordinator/docs/develop/calls.md#what-a-call-needs"
                 )))
             }
-            None => Ok((route, RouteMode::Required)),
+            None => Ok((name, RouteMode::Required)),
         }
     }
 }

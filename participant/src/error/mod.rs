@@ -2,6 +2,8 @@
 
 mod barrier;
 mod class;
+#[cfg(any(feature = "axum", feature = "grpc"))]
+pub(crate) mod public;
 mod publish;
 mod resource;
 #[cfg(any(feature = "postgres", feature = "mysql"))]

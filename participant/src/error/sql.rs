@@ -2,8 +2,8 @@
 
 use sqlx::error::DatabaseError;
 
-use super::text::explain_certificate;
-use super::{ResourceError, RetryAdvice};
+use super::text::{DATABASE_ERROR, DATABASE_ERROR_CODE, database_label, explain_certificate};
+use super::{ResourceError, RetryAdvice, chain};
 
 /// PostgreSQL error codes after which a new transaction may succeed: conflicts, deadlocks, timeouts,
 /// exhausted prepared transactions or connections, terminated connections, and a server that is stopping,
@@ -46,6 +46,31 @@ pub(super) fn is_transient(error: &(dyn std::error::Error + 'static)) -> Option<
             &**error.downcast_ref::<Box<dyn DatabaseError>>()?,
         )),
     }
+}
+
+/// Puts a label before the message of the database's error in `text`, which describes `error`, if that has such a cause.
+pub(super) fn label_database_message(text: String, error: &(dyn std::error::Error + 'static)) -> String {
+    let cause = chain(error).find_map(|cause| match cause.downcast_ref::<sqlx::Error>() {
+        Some(cause) => cause.as_database_error(),
+        None => Some(&**cause.downcast_ref::<Box<dyn DatabaseError>>()?),
+    });
+    let Some(cause) = cause.filter(|_| !text.contains(DATABASE_ERROR_CODE)) else {
+        return text;
+    };
+    let label = database_label(&server_code(cause), cause.table(), cause.constraint());
+    match text.contains(DATABASE_ERROR) {
+        true => text.replacen(DATABASE_ERROR, &label, 1),
+        false => text.replacen(cause.message(), &format!("{label}{}", cause.message()), 1),
+    }
+}
+
+/// Returns PostgreSQL's SQLSTATE, or MySQL's error number.
+fn server_code(error: &dyn DatabaseError) -> String {
+    #[cfg(feature = "mysql")]
+    if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
+        return error.number().to_string();
+    }
+    error.code().unwrap_or_default().into_owned()
 }
 
 fn is_transient_at_server(error: &dyn DatabaseError) -> bool {

@@ -9,9 +9,26 @@ use tonic::Status;
 
 use super::{ErrorClass, chain};
 
+/// Precedes a database's own message, as in sqlx's errors. That message can quote parameters, so timelines omit it.
+pub(crate) const DATABASE_ERROR: &str = "error returned from database: ";
+
+/// Follows [`DATABASE_ERROR`] if the code is known, and opens the part that timelines keep.
+pub(crate) const DATABASE_ERROR_CODE: &str = "[code ";
+
 /// Formats an error and its source chain, omitting repeated messages.
 pub(crate) fn error_message(error: &(dyn Error + 'static)) -> String {
-    truncate_text(with_causes(own_message(error), error))
+    let text = with_causes(own_message(error), error);
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
+    let text = super::sql::label_database_message(text, error);
+    truncate_text(text)
+}
+
+/// Returns the label that precedes a database's message.
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+pub(crate) fn database_label(code: &str, table: Option<&str>, constraint: Option<&str>) -> String {
+    let table = table.map_or_else(String::new, |table| format!(", table {table}"));
+    let constraint = constraint.map_or_else(String::new, |constraint| format!(", constraint {constraint}"));
+    format!("{DATABASE_ERROR}{DATABASE_ERROR_CODE}{code}{table}{constraint}] ")
 }
 
 /// Returns the message of a single error, without its sources or the prefixes that libraries add.

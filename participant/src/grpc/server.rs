@@ -1,11 +1,13 @@
 //! Server side of a transactional gRPC call.
 
+use std::error::Error as _;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
-use http::HeaderMap;
+use http::{HeaderMap, HeaderValue};
 use http_body::{Body, Frame};
 use tonic::{Code, Request, Status};
 use tower::{Layer, Service};
@@ -13,6 +15,7 @@ use tower::{Layer, Service};
 use super::client::MessageCounter;
 use super::header_limits::truncate_to_limit;
 use crate::call::{CONTEXT_HEADER, IncomingCall, JoiningRoutes, RouteMode, VOTES_HEADER};
+use crate::error::public::{is_addressed_to_client, public_message};
 use crate::error::text::error_message;
 use crate::session::Participant;
 
@@ -20,7 +23,8 @@ impl Participant {
     /// Returns the layer for a tonic server: `Server::builder().layer(participant.grpc_layer())`.
     ///
     /// The layer checks each request's transaction context, prepares the method's branches, and adds their
-    /// votes to the response. Requests without a context pass through. An error response whose message,
+    /// votes to the response. A request without a context passes through, but if its status was converted from an error,
+    /// the message becomes a reference, under which the error is logged. An error response whose message,
     /// details and metadata exceed the header limit of HTTP/2 clients (16 KiB) is truncated and marked as
     /// such, because the client would otherwise see a broken stream.
     #[must_use]
@@ -112,7 +116,7 @@ impl<S, B> Service<http::Request<tonic::body::Body>> for TransactionService<S>
 where
     S: Service<http::Request<tonic::body::Body>, Response = http::Response<B>>,
     S::Future: Send + 'static,
-    S::Error: Send,
+    S::Error: Send + 'static,
     B: Body<Data = Bytes> + Send + 'static,
 {
     type Response = http::Response<TransactionBody<B>>;
@@ -123,8 +127,32 @@ where
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, mut request: http::Request<tonic::body::Body>) -> Self::Future {
-        let route = self.routes.find(request.uri().path(), request.headers());
+    fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
+        let path = request.uri().path();
+        // The clients of Synod's own services are relays and operators.
+        let is_internal = request.headers().contains_key(CONTEXT_HEADER) || path.starts_with("/synod.v1.");
+        let serving = self.serve(request);
+        match is_internal {
+            true => serving,
+            false => Box::pin(serving.map_ok(without_internal_text)),
+        }
+    }
+}
+
+impl<S> TransactionService<S> {
+    #[allow(clippy::type_complexity)]
+    fn serve<B>(
+        &mut self,
+        mut request: http::Request<tonic::body::Body>,
+    ) -> BoxFuture<'static, Result<http::Response<TransactionBody<B>>, S::Error>>
+    where
+        S: Service<http::Request<tonic::body::Body>, Response = http::Response<B>>,
+        S::Future: Send + 'static,
+        S::Error: Send + 'static,
+        B: Body<Data = Bytes> + Send + 'static,
+    {
+        let path = request.uri().path();
+        let route = self.routes.find(path, path, request.headers());
         let accepted = route.and_then(|(route, mode)| {
             self.participant
                 .accept_route(route, mode, request.method(), request.headers())
@@ -163,6 +191,16 @@ where
             Ok(response)
         })
     }
+}
+
+/// Replaces the message of a status that was converted from an error, for a client that is not part of the transaction.
+fn without_internal_text<B>(mut response: http::Response<B>) -> http::Response<B> {
+    let cause = response.extensions().get::<Status>().and_then(Status::source);
+    if let Some(cause) = cause.filter(|&cause| !is_addressed_to_client(cause)) {
+        let message = HeaderValue::try_from(public_message(cause)).expect("the message is printable ASCII");
+        response.headers_mut().insert(Status::GRPC_MESSAGE, message);
+    }
+    response
 }
 
 /// Replaces `UNAVAILABLE`, after which proxies and retry policies repeat a request, with `ABORTED`.

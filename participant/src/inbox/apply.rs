@@ -13,6 +13,7 @@ use tracing::Instrument as _;
 
 use super::store::{InboxStore, digest};
 use super::{Delivery, ExternalHandler, HandlerTransaction, KEPT_TRANSACTION};
+use crate::confinement::{WorkKind, confine};
 use crate::error::BoxError;
 use crate::error::text::error_message;
 use crate::outbox::{SendError, SendErrorKind};
@@ -72,8 +73,9 @@ pub(super) async fn apply_with_handler<S: InboxStore>(
         let (handler, attempt) = (handler.clone(), messages[0].attempt);
         // Formatting the error runs the application's code too.
         let handling = async move {
-            handler(messages, tx)
+            confine(WorkKind::Handler, async { handler(messages, tx).await })
                 .await
+                .unwrap_or_else(|error| Err(error.into()))
                 .map_err(|error| classify_handler_error(error, attempt))
         };
         crate::panic::catch(handling).map(|handled| handled.unwrap_or_else(|panic| Err(panicked(&panic))))

@@ -4,6 +4,7 @@ use std::future::IntoFuture;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -82,6 +83,7 @@ impl<'a> LockAcquisition<'a> {
             claim,
             names: names.clone(),
             token: FencingToken(0),
+            granted_at: Instant::now(),
             lost,
             is_released: false,
         };
@@ -101,6 +103,7 @@ impl<'a> LockAcquisition<'a> {
         match response {
             LockServiceResponse::Acquired(token) => {
                 held.token = token;
+                held.granted_at = Instant::now();
                 Ok(Some(Lock { held: Arc::new(held) }))
             }
             LockServiceResponse::Busy if !waits => {
@@ -132,6 +135,7 @@ struct ClaimGuard {
     claim: ClaimId,
     names: Vec<LockName>,
     token: FencingToken,
+    granted_at: Instant,
     lost: CancellationToken,
     is_released: bool,
 }
@@ -168,6 +172,10 @@ impl Lock {
     #[must_use]
     pub fn token(&self) -> FencingToken {
         self.held.token
+    }
+
+    pub(crate) fn granted_at(&self) -> Instant {
+        self.held.granted_at
     }
 
     /// Returns the lock's name, or the first in sort order if there are several.

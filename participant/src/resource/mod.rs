@@ -65,6 +65,15 @@ pub enum Continuation {
     OtherCall,
 }
 
+/// When a branch takes the snapshot that all its later reads see.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotPoint {
+    /// When it begins.
+    Begin,
+    /// At the application's first statement.
+    FirstStatement,
+}
+
 /// The adapter through which a database takes part in two-phase commit. One value represents one database and
 /// is shared by all tasks of the process.
 ///
@@ -200,6 +209,13 @@ pub trait ResourceManager: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), ResourceError>> + Send {
         let _ = (begun_with, tx, continuation);
         async { Ok(()) }
+    }
+
+    /// Returns when a branch that is begun with this handle takes its snapshot. A lock that is granted after that protects none
+    /// of the branch's reads, so the transaction cannot [require](crate::Transaction::require) it. The default is `None`,
+    /// which means that each read sees the latest commits.
+    fn snapshot_point(&self) -> Option<SnapshotPoint> {
+        None
     }
 
     /// Prepares the branch (phase 1): makes it durable and guarantees that it can commit.

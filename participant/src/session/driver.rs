@@ -132,6 +132,10 @@ impl SharedSessionState {
     pub(super) fn resource(&self, id: ResourceId) -> Option<Arc<dyn ErasedResource>> {
         self.attachments().get(id)
     }
+
+    pub(super) fn resource_ids(&self) -> Vec<ResourceId> {
+        self.attachments().ids().collect()
+    }
 }
 
 type SessionChannels = (

@@ -191,6 +191,11 @@ impl SessionHandle {
         self.shared.resource(id)
     }
 
+    /// Returns the databases that this process has attached.
+    pub(crate) fn resource_ids(&self) -> Vec<ResourceId> {
+        self.shared.resource_ids()
+    }
+
     /// Sends a request about leases, locks or values.
     pub(crate) async fn locks(
         &self,

@@ -13,6 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::barrier_store::{BarrierRow, BarrierStore};
 use super::json;
+use crate::confinement::{WorkKind, confine};
 use crate::error::BarrierError;
 use crate::inbox::{
     DEFAULT_HANDLER_TIMEOUT, DEFAULT_RETENTION, HandlerTransaction, KEPT_TRANSACTION, MAX_DURATION,
@@ -342,9 +343,10 @@ async fn run<S: BarrierStore, T, E: From<BarrierError>, Fut: Future<Output = Res
     tx: S::Local,
     handler: impl FnOnce(HandlerTransaction<S>) -> Fut,
 ) -> Result<(T, S::Local), E> {
-    let (result, tx) = HandlerTransaction::lend(tx, handler).await;
+    let confined = |tx| confine(WorkKind::Handler, async { handler(tx).await });
+    let (result, tx) = HandlerTransaction::lend(tx, confined).await;
     Ok((
-        result?,
+        result.map_err(|error| BarrierError::Invalid(error.to_string()))??,
         tx.ok_or_else(|| BarrierError::Invalid(KEPT_TRANSACTION.into()))?,
     ))
 }

@@ -363,7 +363,8 @@ impl<S: StepStore> Steps<S> {
         let id = pending.id();
         let cancel = dispatch::encode_cancel::<T>(id, input)?;
         let intent = self.begin_try(pending, cancel).await?;
-        let trying = step.on_try(StepContext::new(id, Phase::Try), input);
+        let trying =
+            crate::confinement::outside(async { step.on_try(StepContext::new(id, Phase::Try), input).await });
         let output = timeout(pending.scope().remaining(), trying)
             .await
             .map_err(|_| Error::DeadlineExceeded { gtid: id.branch.gtid })??;

@@ -10,11 +10,14 @@ use synod_participant_core::scope::{BranchMode, BranchStart};
 use synod_proto::ids::BranchId;
 use tracing::Instrument as _;
 
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+use super::SavepointTracker;
 use super::scope::{IdleBranch, NOT_ENDED, PendingBranch};
 use super::shared_branch::{self, SharedBranchLoan};
 use super::{Attached, Error, Scope};
 use crate::resource::{
     BranchContext, Connection, Continuation, IS_INITIATOR, PrepareResult, ResourceError, ResourceManager,
+    SnapshotPoint,
 };
 use crate::session::WorkGuard;
 use crate::trace::{PendingSpan, spans};
@@ -31,6 +34,7 @@ pub struct BranchTransaction<R: ResourceManager> {
     pub(crate) tx: R::Transaction,
     owner: TransactionOwner<R>,
     pending: PendingBranch,
+    snapshot_point: Option<SnapshotPoint>,
     span: PendingSpan,
 }
 
@@ -74,6 +78,12 @@ impl<R: ResourceManager> BranchTransaction<R> {
             .span()
             .child(|| spans::branch(scope.gtid(), &resource.display_name()));
         let mut span = PendingSpan::with_default_error(span, NOT_ENDED);
+        // A continued branch keeps the isolation level of the handle that began it.
+        let continued = idle.as_ref().and_then(|idle| idle.snapshot_point());
+        let snapshot_point = continued.or_else(|| resource.snapshot_point());
+        if snapshot_point == Some(SnapshotPoint::Begin) {
+            pending.on_snapshot();
+        }
         let beginning = async {
             match start {
                 BranchStart::New(branch) => begin_local(scope, resource, branch).await,
@@ -94,6 +104,7 @@ impl<R: ResourceManager> BranchTransaction<R> {
                 tx,
                 owner,
                 pending,
+                snapshot_point,
                 span,
             }),
             Err(error) => {
@@ -101,6 +112,20 @@ impl<R: ResourceManager> BranchTransaction<R> {
                 Err(pending.fail(error))
             }
         }
+    }
+
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
+    pub(crate) fn open_savepoint(&self) -> SavepointTracker {
+        self.on_statement();
+        self.pending.open_savepoint()
+    }
+
+    /// Notes that the application has borrowed the connection, which is the last thing seen before its statement.
+    fn on_statement(&self) {
+        if self.snapshot_point.is_some() {
+            self.pending.on_snapshot();
+        }
+        self.pending.on_statement();
     }
 
     /// Ends this part of the work successfully. Nothing is sent to the database yet: the local transaction
@@ -113,6 +138,7 @@ impl<R: ResourceManager> BranchTransaction<R> {
             owner,
             pending,
             mut span,
+            ..
         } = self;
         span.succeed();
         match owner {
@@ -163,6 +189,10 @@ async fn continue_local<R: ResourceManager>(
 }
 
 impl<R: ResourceManager> IdleBranch for IdleTransaction<R> {
+    fn snapshot_point(&self) -> Option<SnapshotPoint> {
+        self.branch.resource.snapshot_point()
+    }
+
     fn prepare(self: Box<Self>) -> BoxFuture<'static, Result<PrepareResult, ResourceError>> {
         let Self { tx, branch } = *self;
         let DedicatedBranch {
@@ -203,6 +233,7 @@ impl<R: ResourceManager> Deref for BranchTransaction<R> {
 
 impl<R: ResourceManager> DerefMut for BranchTransaction<R> {
     fn deref_mut(&mut self) -> &mut Connection<R> {
+        self.on_statement();
         &mut self.tx
     }
 }

@@ -95,7 +95,7 @@ pub enum Error {
     Aborted {
         /// The global transaction id.
         gtid: Gtid,
-        /// The cause of the abort, which is the same for all participants.
+        /// The cause of the abort, whose kind is the same for all participants.
         cause: AbortCause,
     },
     /// [`Participant::transaction`](crate::Participant::transaction) has given up after a conflict, an outage or the deadline,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use synod_participant_core::scope::{BranchMode, BranchStart};
+use synod_participant_core::scope::{BranchMode, BranchStart, SavepointWork};
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
 use tokio::time::Instant;
 
@@ -108,6 +108,10 @@ impl TransactionHandle {
             scope.start_watchdog(&mut state);
         }
         scope.report_waits();
+    }
+
+    pub(crate) fn on_savepoint_rollback(&self, work: SavepointWork) {
+        self.scope().state().core.on_savepoint_rollback(work);
     }
 
     /// Records that the application's pool has refused a connection because it is overloaded.

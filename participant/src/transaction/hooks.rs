@@ -31,13 +31,16 @@ impl Scope {
         if state.core.is_closed() {
             return Err(self.rejection_error(CallRejection::Closed));
         }
-        state.hooks.push(hook);
+        let position = state.hooks.len();
+        state.savepoints.on_hook(position);
+        state.hooks.push(Some(hook));
         Ok(())
     }
 
     /// Removes the hooks. One that holds a handle would otherwise keep its own scope alive.
     pub(crate) fn take_hooks(&self) -> Vec<Hook> {
-        std::mem::take(&mut self.state().hooks)
+        let hooks = std::mem::take(&mut self.state().hooks);
+        hooks.into_iter().flatten().collect()
     }
 
     /// Reserves a place for the hooks, if there are any. That must precede the prepare, after which the call cannot fail.

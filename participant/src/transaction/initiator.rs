@@ -28,8 +28,13 @@ use crate::session::{AttemptResult, Participant};
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::trace::{PendingSpan, spans};
 
-/// Default time that a commit waits for its databases. A healthy database needs milliseconds.
-const DEFAULT_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Default time that a commit waits for its databases. A healthy database needs milliseconds. This outlasts a leader's
+/// failover and the takeover by a callee's other instance, and stays below a gateway's usual timeout.
+const DEFAULT_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) const LOCK_AFTER_SNAPSHOT: &str = "a branch above READ COMMITTED may have taken its snapshot before this lock was \
+     granted, so it would not see the previous holder's writes; take the lock before the transaction uses a database; \
+     see https://synod.example/blob/main/coordinator/docs/concepts/locks.md#take-the-lock-before-you-read";
 
 /// Options for [`Participant::begin_with`] and [`Participant::transaction_with`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +68,7 @@ impl TransactionOptions {
     }
 
     /// Sets how long [`commit`](Transaction::commit) waits, after the decision, until the databases of all
-    /// services show the changes. Defaults to 1 s. With zero, it returns at the decision.
+    /// services show the changes. Defaults to 10 s. With zero, it returns at the decision.
     #[must_use]
     pub fn visibility_timeout(mut self, timeout: Duration) -> Self {
         self.visibility_timeout = timeout;
@@ -248,10 +253,15 @@ impl Transaction {
     ///
     /// # Errors
     /// - [`LockError::Lost`] if the lock is already known to be lost.
-    /// - [`LockError::Invalid`] if the transaction would require more than 16 locks.
+    /// - [`LockError::Invalid`] if the transaction would require more than 16 locks. Also if the lock was granted after
+    ///   a branch above `READ COMMITTED` may have taken its snapshot: on PostgreSQL at its begin, and on MySQL and MariaDB at
+    ///   the first use of its connection.
     pub fn require(&self, lock: &Lock) -> Result<(), LockError> {
         if !lock.is_held() {
             return Err(LockError::Lost(lock.lost_error()));
+        }
+        if self.scope().has_snapshot_before(lock.granted_at()) {
+            return Err(LockError::Invalid(LOCK_AFTER_SNAPSHOT.to_owned()));
         }
         match self.scope().require(lock.required_locks()) {
             true => Ok(()),
@@ -265,7 +275,7 @@ impl Transaction {
     /// Prepares the initiator's own branches in parallel, and commits the transaction. Once the outcome is
     /// durable on a quorum of replicas, it is final, and the result is `Ok`.
     ///
-    /// Before returning, this waits [up to 1 s](TransactionOptions::visibility_timeout) until all branches have
+    /// Before returning, this waits [up to 10 s](TransactionOptions::visibility_timeout) until all branches have
     /// committed, so that the next read sees their writes in any service. [`Committed::is_visible`] says whether they
     /// have, and [`Committed::completed`] waits longer.
     ///
@@ -305,7 +315,8 @@ impl Transaction {
     /// prepared are notified immediately. During a coordinator [outage](Participant::is_ready) it fails
     /// without waiting, and the abort continues in the background.
     ///
-    /// The coordinator stores `reason` with the outcome, without the credentials and queries of its URLs.
+    /// `reason` goes to the transaction's timeline, without the paths of its URLs. The replicated log gets only the kind
+    /// of the abort.
     ///
     /// # Errors
     /// See [`AbortError`]. The transaction does not commit even if this fails.

@@ -10,9 +10,11 @@
 //! | `shared_branch.rs` | branches that are shared by several calls and prepared at commit |
 //! | `step.rs` | the try of a [step](crate::steps) |
 //! | `hooks.rs` | a handler's after-commit hooks |
+//! | `savepoint.rs` | the work that a savepoint's rollback cannot undo |
 //! | `scope.rs` | the calls, branches and votes of one transaction in this process |
 //! | `deadlock.rs` | the waits of a scope's branches, and its failure as a victim |
 //! | `report.rs` | the labels and the timeline for the leader's history |
+//! | `redaction.rs` | what a timeline omits |
 //! | `retry.rs` | [`Participant::transaction`](crate::Participant::transaction), which runs a transaction again after a transient failure |
 //! | `error.rs` | [`Error`] |
 
@@ -27,8 +29,10 @@ mod hooks;
 mod initiator;
 mod outcome;
 mod progress;
+mod redaction;
 mod report;
 pub(crate) mod retry;
+mod savepoint;
 mod scope;
 mod shared_branch;
 mod step;
@@ -39,8 +43,12 @@ pub use database::{AsDatabase, Attached};
 pub(crate) use deadlock::Contention;
 pub use error::Error;
 pub use handle::TransactionHandle;
+#[cfg(feature = "agent")]
+pub(crate) use initiator::LOCK_AFTER_SNAPSHOT;
 pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};
 pub use outcome::TransactionOutcome;
 pub use retry::RetryOptions;
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+pub(crate) use savepoint::SavepointTracker;
 pub(crate) use scope::{IdleBranch, PendingCall, Scope};
 pub(crate) use step::PendingTry;

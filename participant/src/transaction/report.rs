@@ -7,9 +7,9 @@ use synod_proto::history::{
     DISCARDED, EncodedReport, Label, MAX_LABELS, SpanKind, Timeline, TimelineSpan, TransactionReport,
 };
 use synod_proto::ids::{CallId, Gtid, MessageId, ResourceId};
-use synod_proto::text::redact_urls;
 use tokio::time::Instant;
 
+use super::redaction::{CallTarget, call_name, redact};
 use super::scope::NOT_ENDED;
 
 /// The error of a span that has not finished when the timeline is sent.
@@ -22,6 +22,8 @@ pub(super) struct ReportRecorder {
     finished: Timeline,
     /// When each finished call began, which identifies its span.
     call_starts_us: Vec<(CallId, u32)>,
+    /// The paths of the calls, unless they are known to contain no values.
+    call_paths: BTreeMap<CallId, String>,
     attempts: EarlierAttempts,
 }
 
@@ -55,6 +57,7 @@ impl ReportRecorder {
             running: BTreeMap::new(),
             finished: Timeline::default(),
             call_starts_us: Vec::new(),
+            call_paths: BTreeMap::new(),
             attempts: EarlierAttempts::default(),
         }
     }
@@ -91,6 +94,29 @@ impl ReportRecorder {
             ..TimelineSpan::new(kind, self.elapsed_us(), 0)
         };
         self.running.insert(call, span);
+    }
+
+    /// Starts the span of a call, without its path.
+    pub(super) fn start_call(&mut self, call: CallId, target: &str) {
+        let CallTarget { origin, path } = CallTarget::parse(target);
+        self.start_named(call, SpanKind::Call, origin);
+        if !path.is_empty() {
+            self.call_paths.insert(call, path.to_owned());
+        }
+    }
+
+    /// Puts the route that a callee has reported, if any, in the place of its call's path.
+    pub(super) fn name_route(&mut self, call: CallId, route: &str) {
+        let (Some(span), Some(path)) = (self.running.get_mut(&call), self.call_paths.get(&call)) else {
+            return;
+        };
+        if route.is_empty() {
+            return;
+        }
+        span.name = call_name(&span.name, route);
+        if CallTarget::parse(route).path == path {
+            self.call_paths.remove(&call);
+        }
     }
 
     pub(super) fn start_try(&mut self, call: CallId, step: &str, key: MessageId, resource: ResourceId) {
@@ -164,8 +190,9 @@ impl ReportRecorder {
         for call in Vec::from_iter(open.map(|(call, _)| *call)) {
             self.finish(call, Some(NOT_ENDED));
         }
+        let cause = self.redact(cause);
         self.finished
-            .set_errors(cause, |span| span.error.as_deref() == Some(NOT_ENDED));
+            .set_errors(&cause, |span| span.error.as_deref() == Some(NOT_ENDED));
     }
 
     pub(super) fn timeline(&self) -> Timeline {
@@ -198,7 +225,7 @@ impl ReportRecorder {
             attempt: earlier.count.saturating_add(1),
             previous: earlier.previous,
             earlier_attempts_us: u64::try_from(earlier_attempts.as_micros()).unwrap_or(u64::MAX),
-            abort_reason: abort_reason.to_owned(),
+            abort_reason: self.redact(abort_reason),
             timeline,
         };
         report.encode(self.elapsed_us())
@@ -207,9 +234,16 @@ impl ReportRecorder {
     fn ended(&self, span: TimelineSpan, error: Option<&str>) -> TimelineSpan {
         TimelineSpan {
             duration_us: self.elapsed_us().saturating_sub(span.start_us),
-            error: error.map(redact_urls),
+            error: error.map(|text| self.redact(text)),
             ..span
         }
+    }
+
+    fn redact(&self, text: &str) -> String {
+        redact(
+            text,
+            &Vec::from_iter(self.call_paths.values().map(String::as_str)),
+        )
     }
 
     fn elapsed_us(&self) -> u32 {

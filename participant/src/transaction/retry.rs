@@ -188,8 +188,10 @@ impl Participant {
     /// [`Error::InDoubt`] must be resolved before the work runs again. The type can be an enum that derives
     /// `thiserror::Error`, `anyhow::Error`, [`BoxError`](crate::BoxError) or [`Error`] itself.
     ///
-    /// The error's message is recorded as the cause of the abort, where operators can read it. Only the credentials and
-    /// queries of URLs are removed from it.
+    /// The work is cancelled with [`Error::Invalid`] if it uses a database's pool, other than in [`outside`](crate::outside).
+    ///
+    /// The error's message goes to the transaction's timeline, where operators can read it. URLs keep only their hosts there,
+    /// and a database's error only its code, table and constraint.
     pub async fn transaction<T, E, M, Fut>(&self, work: impl FnMut(Arc<Transaction>) -> Fut) -> Result<T, E>
     where
         // With `AsyncFnMut`, Rust 1.95 cannot prove that the future is `Send` if the work captures a reference.

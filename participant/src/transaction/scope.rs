@@ -5,12 +5,12 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, join_all};
 use synod_participant_core::branch::PendingPrepare;
 use synod_participant_core::call_context::CallContext;
-use synod_participant_core::scope::{BranchMode, BranchStart, TransactionScope};
+use synod_participant_core::scope::{BranchMode, BranchStart, SavepointWork, TransactionScope};
 use synod_participant_core::transaction::{
     AbortSubmission, CallRejection, CallVotes, CommitRejection, CommitSubmission, SharedBranchCalls,
     VoteIgnoreReason,
@@ -27,11 +27,15 @@ use super::deadlock::{Contention, WatchedBranch};
 use super::hooks::Hook;
 use super::outcome::OutcomeCell;
 use super::report::{EarlierAttempts, ReportRecorder};
+use super::savepoint::OpenSavepoints;
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+use super::savepoint::SavepointTracker;
 use super::{Attached, Error};
+use crate::confinement::{WorkKind, confine};
 use crate::error::is_retryable;
 use crate::error::text::error_message;
 use crate::random::random_u64;
-use crate::resource::{BranchContext, PrepareResult, ResourceError, ResourceManager};
+use crate::resource::{BranchContext, PrepareResult, ResourceError, ResourceManager, SnapshotPoint};
 use crate::session::{Participant, WorkGuard};
 use crate::trace::ScopeSpan;
 
@@ -54,6 +58,10 @@ pub(crate) trait IdleBranch: Any + Send {
     /// only after it, and votes read-only.
     fn delegate_to(&mut self, _other: &mut dyn IdleBranch) -> bool {
         false
+    }
+
+    fn snapshot_point(&self) -> Option<SnapshotPoint> {
+        None
     }
 
     fn span_kind(&self) -> SpanKind {
@@ -90,7 +98,11 @@ pub(super) struct ScopeState {
     shared: Vec<BranchId>,
     /// This scope's prepared and shared branches, for whose commit its hooks wait.
     pub(super) committable: BTreeMap<BranchId, ResourceId>,
-    pub(super) hooks: Vec<Hook>,
+    /// `None` for one whose savepoint was rolled back.
+    pub(super) hooks: Vec<Option<Hook>>,
+    pub(super) savepoints: OpenSavepoints,
+    /// For each branch above `READ COMMITTED`, the earliest time at which it may have taken its snapshot.
+    snapshots: BTreeMap<CallId, Instant>,
     /// Why the handler votes to abort, whatever it responds.
     refusal: Option<String>,
     pub(super) watched: Vec<WatchedBranch>,
@@ -181,6 +193,8 @@ impl Scope {
                 shared: Vec::new(),
                 committable: BTreeMap::new(),
                 hooks: Vec::new(),
+                savepoints: OpenSavepoints::default(),
+                snapshots: BTreeMap::new(),
                 refusal: None,
                 watched: Vec::new(),
                 is_waiter: false,
@@ -232,6 +246,10 @@ impl Scope {
         self.state().core.set_route_name(name);
     }
 
+    pub(crate) fn route_name(&self) -> String {
+        self.state().core.route_name().to_owned()
+    }
+
     pub(crate) fn set_read_only(&self) {
         self.state().core.set_read_only();
     }
@@ -247,8 +265,11 @@ impl Scope {
 
     /// Like [`check_overlap`](Self::check_overlap), but also compares parallel calls. The work must have ended.
     pub(crate) fn check_overlap_after_work(&self) -> Result<(), Error> {
-        self.state().core.votes.check_for_overlap();
-        self.check_overlap()
+        let mut state = self.state();
+        let session = self.participant.session();
+        state.core.assume_reads(|| session.resource_ids().into_iter());
+        state.core.votes.check_for_overlap();
+        state.overlap_error().map_or(Ok(()), Err)
     }
 
     // ---- work ----
@@ -258,13 +279,15 @@ impl Scope {
         let mut state = self.state();
         let id = state.core.call();
         let id = id.map_err(|rejected| self.branch_rejection_error(&state, rejected))?;
-        state.recorder.start_named(id, SpanKind::Call, &target);
+        state.recorder.start_call(id, &target);
+        state.savepoints.on_work(SavepointWork::Call(id));
         state.record_call(id, target);
         state.possible_step_count += 1;
         self.start_reporting(&mut state);
         let call = PendingCall {
             context: state.core.votes.context(id),
             timeline: Timeline::default(),
+            route: String::new(),
             contention: None,
             scope: self.clone(),
             is_finished: false,
@@ -391,6 +414,13 @@ impl Scope {
         !core.is_closed() && core.votes.require(locks)
     }
 
+    /// Returns whether one of the branches may have taken its snapshot before `time`.
+    pub(super) fn has_snapshot_before(&self, time: Instant) -> bool {
+        let state = self.state();
+        let mut snapshots = state.snapshots.iter();
+        snapshots.any(|(&call, &taken_at)| taken_at < time && state.core.has_branch(call))
+    }
+
     // ---- expiry ----
 
     pub(super) fn start_watchdog(self: &Arc<Self>, state: &mut ScopeState) {
@@ -426,11 +456,15 @@ impl Scope {
         self.expired.cancel();
     }
 
-    /// Runs the application's work, and cancels it if it holds a guard when the scope expires.
+    /// Runs the application's work, and cancels it if it uses a database's pool, or holds a guard when the scope expires.
     pub(crate) async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+        let kind = match self.is_initiator {
+            true => WorkKind::Initiator,
+            false => WorkKind::Callee,
+        };
         tokio::select! {
             biased;
-            value = work => Ok(value),
+            value = confine(kind, work) => value.map_err(|error| Error::Invalid(error.to_string())),
             () = self.interrupted.cancelled() => {
                 Err(self.expiry_error(self.state().expiry.as_ref().unwrap_or(&Expiry::Deadline)))
             }
@@ -805,6 +839,23 @@ impl PendingBranch {
         self.id
     }
 
+    /// Notes that the branch may have a snapshot from now on.
+    pub(super) fn on_snapshot(&self) {
+        let snapshots = &mut self.scope.state().snapshots;
+        snapshots.entry(self.id.call).or_insert_with(Instant::now);
+    }
+
+    /// Notes that the application may run a statement in the branch.
+    pub(super) fn on_statement(&self) {
+        let work = SavepointWork::Call(self.id.call);
+        self.scope.state().savepoints.on_work(work);
+    }
+
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
+    pub(super) fn open_savepoint(&self) -> SavepointTracker {
+        SavepointTracker::open(&self.scope, self.id.call)
+    }
+
     /// Returns a dedicated branch's local transaction to the scope.
     pub(super) fn end(self, tx: Box<dyn IdleBranch>) {
         self.scope.state().recorder.finish(self.id.call, None);
@@ -855,6 +906,8 @@ pub(crate) struct PendingCall {
     context: CallContext,
     /// The callee's timeline, once its response has been read.
     pub(crate) timeline: Timeline,
+    /// The callee's name for its route, likewise.
+    pub(crate) route: String,
     /// The contention that the callee has reported as the cause of its failure.
     pub(crate) contention: Option<Contention>,
     is_finished: bool,
@@ -907,6 +960,7 @@ impl PendingCall {
         let CallContext { gtid, call, .. } = self.context;
         let mut state = self.scope.state();
         let nested = std::mem::take(&mut self.timeline);
+        state.recorder.name_route(call, &self.route);
         state.recorder.finish_call(call, error, nested);
         match record(&mut state.core, call) {
             Ok(()) => state.record_failure(call, is_retryable).contention = self.contention.take(),

@@ -4,7 +4,7 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use synod_participant_core::scope::StepStart;
+use synod_participant_core::scope::{SavepointWork, StepStart};
 use synod_participant_core::step::{Phase, StepId};
 use synod_participant_core::transaction::CallRejection;
 use synod_proto::ids::{ExecutionId, ResourceId};
@@ -95,6 +95,7 @@ impl PendingTry {
         let ended = state.core.end_step(self.start);
         ended.map_err(|rejected| scope.branch_rejection_error(state, rejected))?;
         self.is_finished = true;
+        state.savepoints.on_work(SavepointWork::Step(self.start.id));
         state.recorder.finish_try(self.start.call, has_confirm);
         let idle = state.idle.entry(branch.call);
         let idle = idle.or_insert_with(|| Box::new(new(scope.work_started(branch, self.resource))));

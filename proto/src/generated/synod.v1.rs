@@ -1707,6 +1707,10 @@ pub struct CallVotes {
     /// truncates the description to 512 bytes, and passes it on to its own caller.
     #[prost(string, optional, tag = "14")]
     pub overlap: ::core::option::Option<::prost::alloc::string::String>,
+    /// The route's pattern, such as `POST /stock/{sku}`, or the name of its handler. A timeline shows it in place of the
+    /// request's path. Optional; a reader truncates it to 80 bytes.
+    #[prost(string, tag = "17")]
+    pub route: ::prost::alloc::string::String,
     /// Set if contention has caused the failure, here or in a nested call.
     #[prost(oneof = "call_votes::Contention", tags = "15, 16")]
     pub contention: ::core::option::Option<call_votes::Contention>,

@@ -18,6 +18,7 @@ mod message_tables;
 mod messages;
 mod mistakes;
 mod mysql;
+mod ordinary_programs;
 mod postgres;
 mod proxy;
 mod pruning;

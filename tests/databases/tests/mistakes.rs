@@ -128,12 +128,22 @@ async fn branch_commits_only_after_end() -> Result<(), BoxError> {
 }
 
 #[tokio::test]
-async fn only_a_write_on_the_pool_survives_an_abort() -> Result<(), BoxError> {
+async fn write_on_the_pool_fails_unless_it_is_outside() -> Result<(), BoxError> {
     let inventory = Inventory::start().await?;
-    let (txn, db) = (inventory.synod.begin(), &inventory.db);
-    sqlx::query(SELL).bind("bolt").execute(db.pool()).await?;
-    sell(&txn, db).await?;
-    txn.abort("the card was declined").await?;
+    let db = &inventory.db;
+    let on_pool = inventory.synod.transaction(async |_| {
+        sqlx::query(SELL).bind("bolt").execute(db.pool()).await?;
+        Ok::<_, BoxError>(())
+    });
+    let error = on_pool.await.unwrap_err().to_string();
+    assert!(error.contains("the work used the database's pool"), "{error}");
+    assert_eq!(inventory.bolts().await, 10);
+
+    let beside = inventory.synod.transaction(async |_| {
+        synod::outside(sqlx::query(SELL).bind("bolt").execute(db.pool())).await?;
+        Err::<(), BoxError>("the card was declined".into())
+    });
+    assert_eq!(beside.await.unwrap_err().to_string(), "the card was declined");
     assert_eq!(inventory.bolts().await, 9);
     Ok(())
 }

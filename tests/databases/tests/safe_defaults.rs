@@ -26,7 +26,7 @@ macro_rules! run {
 }
 
 /// Returns the warnings that the current thread logs during `work`.
-async fn warnings(work: impl Future) -> String {
+pub(crate) async fn warnings(work: impl Future) -> String {
     let mut file = tempfile::tempfile().unwrap();
     let writer = std::sync::Arc::new(file.try_clone().unwrap());
     // With a single dispatcher, a thread without a subscriber can disable a callsite for all threads.

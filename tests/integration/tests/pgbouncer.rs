@@ -232,6 +232,7 @@ async fn sdk_works_in_transaction_mode_while_the_agent_uses_the_direct_url() {
 
 fn adapter() -> Adapter {
     Adapter {
+        undetected: &[],
         engine: Engine::Postgres,
         integration: "correct",
         command: || command("sdk_adapter"),

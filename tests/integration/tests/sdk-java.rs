@@ -61,6 +61,7 @@ async fn grpc_calls_work_with_tonic() {
             engine,
             integration,
             command,
+            undetected: &[],
         })
         .await,
     )

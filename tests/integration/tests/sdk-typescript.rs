@@ -61,6 +61,7 @@ async fn express_with_prisma_commits_together_with_fastapi_and_sqlalchemy() {
         engine: Engine::Postgres,
         integration,
         command,
+        undetected: &[],
     };
     let mut world = World::start(with("pg+prisma express fetch", oldest)).await;
     rules::check_with(&mut world, with("async-sqlalchemy-psycopg", python)).await;

@@ -120,7 +120,12 @@ async fn read_only_route_misses_no_write(world: &World) {
     let lookup = call_route(world, "read", [select()]);
     expect_overlap(world, json!([count(0), lookup])).await;
     expect_overlap(world, json!([world.call([count(0)]), lookup])).await;
+    // A route that runs no statement has answered from a cache.
+    let cached = call_route(world, "read", json!([]));
+    expect_overlap(world, json!([count(0), cached])).await;
     for ops in [
+        json!([cached, count(0)]),
+        json!([count(0), call_route(world, "stale", json!([]))]),
         json!([lookup, lookup, count(0)]),
         json!([lookup, world.call([count(0)])]),
         json!([count(0), call_route(world, "stale", [select()])]),

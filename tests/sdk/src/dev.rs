@@ -6,9 +6,6 @@ use std::path::Path;
 use synod_processes::STARTUP_TIMEOUT;
 use synod_processes::process::{ChildProcess, command};
 
-/// A guide reads right after a commit, for which a busy machine can need more than the default of 1 s.
-pub(crate) const VISIBILITY_TIMEOUT: (&str, &str) = ("SYNOD_VISIBILITY_TIMEOUT_MS", "10000");
-
 /// What `synod dev` has printed by the time its cluster, its console and its agents are ready.
 #[derive(Debug, Default)]
 pub struct DevOutput {
@@ -67,7 +64,6 @@ impl DevCluster {
         let mut dev = command("synod");
         dev.args(["dev", "--postgres", "--ports=0,0,0", "--listen=127.0.0.1:0"]);
         dev.args(services);
-        dev.envs([VISIBILITY_TIMEOUT]);
         let mut dev = ChildProcess::start("dev", dev, directory);
         Self {
             output: DevOutput::read(&mut dev, services).await,

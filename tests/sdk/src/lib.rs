@@ -5,6 +5,7 @@ pub mod application;
 mod calls;
 pub mod deadlocks;
 pub mod dev;
+mod escapes;
 pub mod faults;
 pub mod grpc;
 pub mod logins;
@@ -25,15 +26,17 @@ pub mod wire;
 pub mod worker;
 mod world;
 
+pub use escapes::Escape;
 pub use world::{Adapter, Engine, World};
 
 /// Defines the tests of an SDK from its guide's text and a list of integrations.
 ///
 /// Each entry is `name: Engine "INTEGRATION" command`, as in [`Adapter`], and runs the rules' cases. One that ends in a
-/// list of [parties](faults::Party) also runs under faults, and those parties fail at each point of the protocol.
+/// list of [parties](faults::Party) also runs under faults, and those parties fail at each point of the protocol. Before
+/// that list, `{Unregistered, ..}` names the [escapes](Escape) for which the integration has no hook.
 #[macro_export]
 macro_rules! sdk_tests {
-    ($guide:expr; $($name:ident: $engine:ident $integration:literal $command:ident $([$($party:ident),*])?,)*) => {
+    ($guide:expr; $($name:ident: $engine:ident $integration:literal $command:ident $({$($escape:ident),*})? $([$($party:ident),*])?,)*) => {
         #[tokio::test]
         async fn guide_lists_what_is_tested() {
             $crate::support::check_guide($guide, &[$($name::ADAPTER),*]).await;
@@ -50,6 +53,7 @@ macro_rules! sdk_tests {
                 engine: $crate::Engine::$engine,
                 integration: $integration,
                 command: super::$command,
+                undetected: &[$($($crate::Escape::$escape),*)?],
             };
 
             #[tokio::test]

@@ -10,9 +10,9 @@ use synod_processes::process::Signal;
 use crate::sql::Sql;
 use crate::tap::Point;
 use crate::world::HeldTransaction;
-use crate::{Adapter, Engine, World, calls, outages, round_trips, safety};
+use crate::{Adapter, Engine, World, calls, escapes, outages, round_trips, safety};
 
-pub const RULE_COUNT: u32 = 21;
+pub const RULE_COUNT: u32 = 25;
 
 pub(crate) fn insert(database: &str, id: &str) -> Value {
     json!({ "sql": format!("INSERT INTO ledger VALUES ('{id}')"), "database": database })
@@ -213,6 +213,10 @@ pub async fn check_rule(world: &World, rule: u32) {
         19 => outages::check_reply_numbers(world).await,
         20 => calls::check_overlaps(world).await,
         21 => calls::check_routes(world).await,
+        22 => escapes::check_escapes(world).await,
+        23 => escapes::check_savepoints(world).await,
+        24 => escapes::check_locks(world).await,
+        25 => escapes::check_public_errors(world).await,
         _ => safety::check_rule(world, rule).await,
     }
 }

@@ -10,7 +10,7 @@ use synod_processes::{eventually, wait_for_listener};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
-use crate::dev::{DevCluster, VISIBILITY_TIMEOUT, with_database};
+use crate::dev::{DevCluster, with_database};
 use crate::sql::Sql;
 
 /// Returns all pages about a language, in the order of the site's contents.
@@ -186,7 +186,6 @@ impl Terminal<'_> {
             &[self.activate, &self.dev.output.exports(), script].join("\n"),
         );
         command.env("SYNOD_BINARY", binary("synod"));
-        command.envs([VISIBILITY_TIMEOUT]);
         command
     }
 

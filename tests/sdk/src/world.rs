@@ -13,6 +13,7 @@ use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::task::JoinHandle;
 
+use crate::Escape;
 use crate::logins::{Logins, with_login};
 use crate::peer::Peer;
 use crate::rules::return_to_first_agent;
@@ -44,6 +45,8 @@ pub struct Adapter {
     pub integration: &'static str,
     /// Returns the command that starts an instance.
     pub command: fn() -> Command,
+    /// The ways to write outside the transaction for which it has no hook.
+    pub undetected: &'static [Escape],
 }
 
 pub struct World {

@@ -10,6 +10,7 @@ mod fleet;
 mod history;
 mod logins;
 mod operation;
+mod ordinary_programs;
 mod protocol;
 mod tenants;
 mod workers;
@@ -22,7 +23,7 @@ use synod_sdk_tests::faults::{self, Party};
 use synod_sdk_tests::{Adapter, Engine, World, deadlocks, messages, outages, round_trips, rules};
 
 /// The ways in which `sdk_adapter` can be broken, each with the rule that it violates.
-const DEFECTS: [(u32, &str); 38] = [
+const DEFECTS: [(u32, &str); 44] = [
     (1, "flushes-elsewhere"),
     (1, "takes-another-result"),
     (1, "omits-branch"),
@@ -61,11 +62,18 @@ const DEFECTS: [(u32, &str); 38] = [
     (20, "hides-overlap"),
     (21, "ignores-read-only"),
     (21, "replaces-refusal"),
+    (22, "guards-only-its-pools"),
+    (22, "begins-in-local-transaction"),
+    (23, "keeps-undone-hooks"),
+    (23, "keeps-undone-calls"),
+    (24, "hides-snapshot"),
+    (25, "shows-internal-text"),
 ];
 
 fn adapter(engine: Engine) -> Adapter {
     Adapter {
         engine,
+        undetected: &[],
         integration: "correct",
         command: || command("sdk_adapter"),
     }

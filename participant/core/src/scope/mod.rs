@@ -19,6 +19,9 @@
 //! until it ends. A branch or try that is lost on any path therefore prevents the commit.
 
 mod route;
+mod savepoint;
+
+pub use savepoint::SavepointWork;
 
 use crate::access::{Access, AccessKind, AccessSet};
 use crate::branch::{LocalVote, PendingPrepare, may_prepare};
@@ -50,6 +53,8 @@ pub struct TransactionScope {
     branches: BTreeMap<(ResourceId, BranchContent), LocalBranch>,
     /// The ids of branches that another process may have begun without saying so yet. See [`offer`](Self::offer).
     offered: BTreeMap<ResourceId, BranchId>,
+    /// The call that stood for each.
+    successful_tries: BTreeMap<StepId, CallId>,
     /// Whether the work has finished, so that no call or branch can be added.
     is_closed: bool,
 }
@@ -134,6 +139,7 @@ impl TransactionScope {
             route: RouteDeclaration::default(),
             branches: BTreeMap::new(),
             offered: BTreeMap::new(),
+            successful_tries: BTreeMap::new(),
             is_closed: false,
         }
     }
@@ -354,6 +360,7 @@ impl TransactionScope {
         let branch = branch.ok_or(CallRejection::RolledBack)?;
         self.votes.discard(step.call).map_err(|_| CallRejection::Closed)?;
         branch.state = LocalBranchState::Idle;
+        self.successful_tries.insert(step.id, step.call);
         Ok(())
     }
 
@@ -449,6 +456,7 @@ impl TransactionScope {
         for (_, branch) in self.branches.extract_if(.., is_empty) {
             let _is_aborted_already = self.votes.discard(branch.id.call);
         }
+        self.votes.fail_undone_writes();
         let unvoted = self.select(LocalBranch::is_unvoted);
         self.votes
             .fail_pending(|call| unvoted.iter().all(|(id, _)| id.call != call));
@@ -477,7 +485,9 @@ impl TransactionScope {
         if reply.branches.is_empty() {
             self.votes.accesses.remove_internal(call);
         }
-        self.votes.on_reply(call, reply)
+        self.votes.on_reply(call, reply)?;
+        self.votes.fail_undone_writes();
+        Ok(())
     }
 
     /// Closes an incoming call's scope after its handler failed or its caller disconnected. The driver must

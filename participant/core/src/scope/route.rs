@@ -4,9 +4,14 @@ use super::{BranchContent, BranchMode, TransactionScope};
 use crate::access::{Access, AccessKind, KeyDigest, MAX_ROUTE_BYTES};
 use crate::transaction::CallRejection;
 use alloc::string::String;
+use alloc::vec::Vec;
 use synod_proto::ids::ResourceId;
 use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::text::truncate_to;
+
+/// The votes of a call report at most this many assumed reads, because each takes space in a header. Further ones are checked
+/// only against the writes that precede the call.
+const MAX_REPORTED_ASSUMED_READS: usize = 16;
 
 /// The declarations of the route or initiator that runs in a scope.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +26,11 @@ impl TransactionScope {
     /// Names the scope's branches in the description of an overlap.
     pub fn set_route_name(&mut self, name: &str) {
         self.route.name = truncate_to(name.into(), MAX_ROUTE_BYTES);
+    }
+
+    #[must_use]
+    pub fn route_name(&self) -> &str {
+        &self.route.name
     }
 
     /// Makes the scope read-only, before its work. The driver must then have the databases reject writes.
@@ -60,6 +70,26 @@ impl TransactionScope {
         }
         self.route.accepts_stale_reads = true;
         Ok(())
+    }
+
+    /// Counts a read-only call that has begun no branch as a read of each of its service's `databases`. It may have answered
+    /// from a cache, and must then overlap whatever it would with a cold one. Call this once the work has ended.
+    pub fn assume_reads<I: Iterator<Item = ResourceId>>(&mut self, databases: impl FnOnce() -> I) {
+        let Some(incoming) = &self.incoming else { return };
+        if !self.route.is_read_only || self.is_closed || self.has_work() {
+            return;
+        }
+        let call = incoming.call;
+        let reads = databases().filter_map(|resource| self.work_access(resource, BranchMode::Dedicated));
+        let mut reads = Vec::from_iter(reads);
+        let overlap = reads.iter().find_map(|read| self.find_overlap(read));
+        reads.truncate(MAX_REPORTED_ASSUMED_READS);
+
+        let accesses = &mut self.votes.accesses;
+        accesses.on_overlap(overlap);
+        accesses.discard(call);
+        accesses.on_begun(call);
+        accesses.add(call, reads);
     }
 
     /// Returns whether a new dedicated branch on this database would be rejected.

@@ -679,3 +679,89 @@ fn t28_scope_can_become_a_victim_until_its_last_vote() {
         assert_eq!(scope.take_votes().unwrap().failure.is_none(), has_voted);
     }
 }
+
+/// Makes a call whose callee has a branch on `STOCK`, which votes as given.
+fn call_with_vote(scope: &mut TransactionScope, result: PrepareResult) -> CallId {
+    let call = scope.call().unwrap();
+    let mut callee = TransactionScope::incoming(&scope.votes.context(call), EXECUTION, 8);
+    idle(&mut callee, STOCK);
+    for pending in callee.close(NOW) {
+        callee.on_vote(pending.complete(result), INSTANCE).unwrap();
+    }
+    scope.votes.on_reply(call, callee.take_votes().unwrap()).unwrap();
+    call
+}
+
+#[test]
+fn t29_call_in_an_undone_savepoint_commits_only_if_it_has_read_or_is_discarded() {
+    for (result, is_discarded, commits) in [
+        (PrepareResult::Durable, false, false),
+        (PrepareResult::Durable, true, true),
+        (PrepareResult::ReadOnly, false, true),
+    ] {
+        let mut scope = initiator();
+        idle(&mut scope, ORDERS);
+        let call = call_with_vote(&mut scope, result);
+        scope.on_savepoint_rollback(SavepointWork::Call(call));
+        if is_discarded {
+            scope.discard(call).unwrap();
+        }
+        assert_eq!(close_and_vote(&mut scope, NOW).len(), usize::from(commits));
+        assert_eq!(
+            scope.votes.failure().map(|failed| failed.call),
+            (!commits).then_some(call)
+        );
+        assert_eq!(scope.votes.submit_commit().is_ok(), commits);
+    }
+}
+
+#[test]
+fn t29_callee_votes_to_abort_if_its_other_branch_in_an_undone_savepoint_has_written() {
+    let mut scope = handler();
+    idle(&mut scope, ORDERS);
+    let other = idle(&mut scope, STOCK);
+    scope.on_savepoint_rollback(SavepointWork::Call(other.call));
+    close_and_vote(&mut scope, NOW);
+    let votes = scope.take_votes().unwrap();
+    assert_eq!((votes.branches.len(), votes.excluded.len()), (0, 2));
+    assert!(votes.failure.unwrap().text.contains("savepoint"));
+}
+
+#[test]
+fn t29_step_in_an_undone_savepoint_prevents_the_commit_if_its_try_has_succeeded() {
+    for has_succeeded in [true, false] {
+        let mut scope = initiator();
+        let step = scope.begin_step(ORDERS, || FRESH).unwrap();
+        match has_succeeded {
+            true => scope.end_step(step).unwrap(),
+            false => scope.fail_step(step, "declined", false),
+        }
+        scope.on_savepoint_rollback(SavepointWork::Step(step.id));
+        close_and_vote(&mut scope, NOW);
+        assert_eq!(scope.votes.submit_commit().is_err(), has_succeeded);
+    }
+}
+
+#[test]
+fn t26_lookup_without_a_branch_reads_all_databases_of_its_service() {
+    let lookup = |caller: &mut TransactionScope, call, database| {
+        let mut callee = TransactionScope::incoming(&caller.votes.context(call), EXECUTION, 8);
+        callee.set_read_only();
+        callee.assume_reads(|| [database].into_iter());
+        assert_eq!(callee.close(NOW).len(), 0);
+        caller.votes.on_reply(call, callee.take_votes().unwrap()).unwrap();
+    };
+    for (database, overlaps) in [(ORDERS, true), (STOCK, false)] {
+        let mut after_write = initiator();
+        idle(&mut after_write, ORDERS);
+        let call = after_write.call().unwrap();
+        lookup(&mut after_write, call, database);
+        assert_eq!(after_write.votes.overlap().is_some(), overlaps);
+
+        let mut before_write = initiator();
+        let call = before_write.call().unwrap();
+        lookup(&mut before_write, call, database);
+        idle(&mut before_write, ORDERS);
+        assert_eq!(before_write.votes.check_for_overlap(), None);
+    }
+}

@@ -37,6 +37,10 @@ use synod_proto::routing::{RoutedBranch, RoutingHints};
 use synod_proto::session::{AbortCause, AbortKind, BranchVote, Decision, SharedBranch, Vote};
 use synod_proto::text::truncate_text;
 
+const IN_UNDONE_SAVEPOINT: &str = "it is part of a savepoint that was rolled back, which cannot undo it; let the error abort \
+     the transaction, discard the call, or move it out of the savepoint; \
+     see https://synod.example/blob/main/coordinator/docs/develop/calls.md#savepoints";
+
 #[derive(Clone, Debug, Hash)]
 enum CallState {
     Pending,
@@ -56,6 +60,8 @@ pub struct VoteSet {
     calls: BTreeMap<CallId, CallState>,
     /// The calls that failed, in order. Later failures are often consequences of the first.
     failed: Vec<CallId>,
+    /// The calls whose savepoints were rolled back.
+    undone: BTreeSet<CallId>,
     /// Set if a call could not be registered. It has no id by which it could be discarded.
     pub(crate) rejected: Option<CallRejection>,
     pub(crate) accesses: AccessSet,
@@ -82,6 +88,7 @@ impl VoteSet {
             random: Random::new(seed),
             calls: BTreeMap::new(),
             failed: Vec::new(),
+            undone: BTreeSet::new(),
             rejected: None,
             accesses: AccessSet::default(),
             is_read_only: false,
@@ -267,6 +274,31 @@ impl VoteSet {
         *entry = CallState::Discarded(prepared);
         self.accesses.discard(call);
         Ok(())
+    }
+
+    /// Notes that a call's savepoint was rolled back (T29). It can still be discarded.
+    pub(crate) fn mark_undone(&mut self, call: CallId) {
+        self.undone.insert(call);
+    }
+
+    /// Fails the calls that have voted to commit although their savepoints were rolled back. The work must have ended.
+    pub(crate) fn fail_undone_writes(&mut self) {
+        for call in &self.undone {
+            if let Some(CallState::Replied(reply)) = self.calls.get_mut(call)
+                && !(reply.branches.is_empty() && reply.shared.is_empty())
+            {
+                reply.fail(in_undone_savepoint());
+                self.failed.push(*call);
+            }
+        }
+    }
+
+    /// Fails a successful try whose savepoint was rolled back (T29).
+    pub(crate) fn fail_undone_try(&mut self, call: CallId) {
+        if self.state == TransactionState::Open {
+            self.calls.insert(call, CallState::Failed(in_undone_savepoint()));
+            self.failed.push(call);
+        }
     }
 
     /// Returns the earliest call that failed or voted to abort and was not discarded.
@@ -637,6 +669,10 @@ impl CallVotes {
 
 fn incomplete_call() -> AbortCause {
     AbortCause::new(AbortKind::RollbackOnly, "the call did not complete")
+}
+
+fn in_undone_savepoint() -> AbortCause {
+    AbortCause::new(AbortKind::RollbackOnly, IN_UNDONE_SAVEPOINT)
 }
 
 fn prepared_of(reply: &CallVotes) -> impl Iterator<Item = RoutedBranch> + '_ {

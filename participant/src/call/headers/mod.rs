@@ -8,6 +8,7 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use prost::Message;
+use synod_participant_core::access::MAX_ROUTE_BYTES;
 use synod_participant_core::call_context::{CallContext, UpstreamState};
 use synod_participant_core::transaction::{CallVotes, SharedBranchCalls};
 use synod_proto::history::Timeline;
@@ -61,6 +62,7 @@ pub(super) struct ResponseVotes {
     pub(super) is_retryable: bool,
     pub(super) contention: Option<Contention>,
     pub(super) has_run_step: bool,
+    pub(super) route: String,
     pub(super) timeline: Timeline,
 }
 
@@ -117,6 +119,7 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
         is_retryable,
         contention,
         has_run_step,
+        route,
         mut timeline,
     } = response;
     if let Some(cause) = &mut votes.failure {
@@ -147,6 +150,7 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
         retryable: is_retryable,
         timeline: Bytes::new(),
         ran_step: has_run_step,
+        route,
         accesses: accesses::encode(votes.accesses),
         overlap: votes.overlap,
         contention: contention.map(|contention| match contention {
@@ -154,7 +158,11 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
             Contention::Overload => WireContention::Overload(v1::Empty {}),
         }),
     };
-    // Only the votes of very many branches leave no space for a deadlock's description. The failure stays retryable.
+    // Only the votes of very many branches leave no space for the route or a deadlock's description. The failure stays
+    // retryable.
+    if wire.encoded_len() > MAX_VOTES_BYTES - EMPTY_TIMELINE_BYTES {
+        wire.route.clear();
+    }
     if wire.contention.is_some() && wire.encoded_len() > MAX_VOTES_BYTES - EMPTY_TIMELINE_BYTES {
         wire.contention = None;
     }
@@ -213,6 +221,7 @@ pub(super) fn read_votes(
                 WireContention::Overload(_) => Contention::Overload,
             }),
             has_run_step: wire.ran_step,
+            route: truncate_to(wire.route, MAX_ROUTE_BYTES),
             timeline: timeline.unwrap_or_default(),
         })
     })

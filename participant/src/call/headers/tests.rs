@@ -162,6 +162,7 @@ fn fields_have_their_specified_meaning() {
             votes,
             is_retryable,
             has_run_step: false,
+            route: String::new(),
             contention: None,
             timeline: Timeline::default()
         }))
@@ -222,6 +223,7 @@ fn votes_size_is_bounded() {
                 votes,
                 is_retryable,
                 has_run_step: true,
+                route: "x".repeat(MAX_ROUTE_BYTES),
                 contention: expected
                     .overlap
                     .is_none()
@@ -289,6 +291,7 @@ fn timeline_is_shortened_to_fit_and_ignored_if_malformed() {
         votes: votes.clone(),
         is_retryable: false,
         has_run_step: false,
+        route: String::new(),
         contention: None,
         timeline: Timeline {
             spans: vec![span; 20],

@@ -37,7 +37,7 @@ impl BarrierStore for MySqlDatabase {
         let (barrier, id) = (barrier.as_bytes(), id.as_bytes());
         let horizon = horizon_sql(&MySqlMessageSql, barrier.into());
         let script = statement!("?; SELECT ?", statement!(LOCK, barrier, id, barrier, id), horizon);
-        let script = vec![statement!(DIALECT.fill(&script.sql, &script.values))];
+        let script = vec![statement!(DIALECT.literal_sql(&script))];
         let mut tx = self.begin_local_within(timeout).await?;
         row_locks::take_turn(tx.pooled(), [row]).await?;
         match with_timeout(self.inner.sql_store.tables.run_each(tx.pooled(), script)).await {

@@ -44,7 +44,7 @@ fn configure(
 ) -> Result<MySqlConnectOptions, String> {
     match parameters.iter().find(|(name, _)| *name == CLEARTEXT) {
         None | Some((_, "false")) => Ok(options),
-        Some((_, "true")) if tls_level(&options) == TlsLevel::Verified => {
+        Some((_, "true")) if tls_level(&options) == Some(TlsLevel::Verified) => {
             Ok(options.enable_cleartext_plugin(true))
         }
         Some((_, "true")) => Err(format!(
@@ -54,10 +54,11 @@ fn configure(
     }
 }
 
-fn tls_level(options: &MySqlConnectOptions) -> TlsLevel {
+fn tls_level(options: &MySqlConnectOptions) -> Option<TlsLevel> {
     match options.get_ssl_mode() {
-        MySqlSslMode::Disabled | MySqlSslMode::Preferred => TlsLevel::Optional,
-        MySqlSslMode::Required => TlsLevel::Required,
-        MySqlSslMode::VerifyCa | MySqlSslMode::VerifyIdentity => TlsLevel::Verified,
+        MySqlSslMode::Disabled | MySqlSslMode::Preferred => Some(TlsLevel::Optional),
+        MySqlSslMode::Required => Some(TlsLevel::Required),
+        MySqlSslMode::VerifyCa => None,
+        MySqlSslMode::VerifyIdentity => Some(TlsLevel::Verified),
     }
 }

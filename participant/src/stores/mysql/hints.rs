@@ -53,7 +53,7 @@ impl HintChannel for SqlStore<MySqlConnection> {
             "SET SESSION long_query_time = 3600; DO GET_LOCK(?, 0)",
             lock_name(relay.as_bytes().into())
         );
-        let locking = connection.run_script(DIALECT.fill(&lock.sql, &lock.values));
+        let locking = connection.run_script(DIALECT.literal_sql(&lock));
         timeout(HINT_CHECK_INTERVAL, locking).await.map_err(silent)??;
         let wait = format!(
             "SELECT CAST(SLEEP({}) AS SIGNED), CAST(@@GLOBAL.read_only + 0 AS SIGNED) LIMIT 1",

@@ -193,6 +193,7 @@ mod legacy_commits;
 mod lock_waits;
 mod message_sql;
 mod messages;
+mod nested;
 mod options;
 mod phase_one;
 mod phase_two;
@@ -220,13 +221,14 @@ use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
     Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, InDoubtBranch,
-    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, TaskLease, WaitMonitor, Watermark,
+    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, SnapshotPoint, TaskLease, WaitMonitor,
+    Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, BranchName, SqlStore, SystemDatabase as _};
 use crate::stores::{Identify, Rebind};
 
-pub use crate::stores::sql::Isolation;
+pub use crate::stores::sql::{Isolation, Savepoint};
 pub use options::MySqlOptions;
 pub use transaction::MySqlTransaction;
 #[cfg(feature = "agent")]
@@ -257,7 +259,7 @@ struct MySqlInner {
     usage: server::Usage,
     data_loss: sql::DataLossPolicy,
     foreign: sql::ForeignBranches,
-    pool: MySqlPool,
+    connector: Arc<sql::Connector<MySqlConnection>>,
     name: String,
     transaction_sql: transaction_sql::TransactionSql,
     sql_store: Arc<SqlStore<MySqlConnection>>,
@@ -327,9 +329,11 @@ impl MySqlDatabase {
 
     /// Returns the pool for work outside global transactions: the one passed to
     /// [`MySqlOptions::open_pool`], or one created when the database was opened.
+    ///
+    /// A transaction or a handler that takes a connection from it fails, except in [`outside`](crate::outside).
     #[must_use]
     pub fn pool(&self) -> &MySqlPool {
-        &self.inner.pool
+        self.inner.connector.pool()
     }
 
     /// Binds the database to a different coordinator. No other process may be connected to it.
@@ -482,6 +486,10 @@ impl ResourceManager for MySqlDatabase {
                 .filter(|found| matches!(found, Blocker::Other(_))),
             transaction => Some(transaction),
         }
+    }
+
+    fn snapshot_point(&self) -> Option<SnapshotPoint> {
+        (self.isolation > Isolation::ReadCommitted).then_some(SnapshotPoint::FirstStatement)
     }
 
     fn wait_monitor(&self) -> Option<WaitMonitor> {

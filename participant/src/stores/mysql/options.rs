@@ -167,7 +167,7 @@ impl MySqlOptions {
     /// # Errors
     /// Same as [`open`](Self::open).
     pub async fn open_pool(self, pool: &MySqlPool) -> Result<MySqlDatabase, ResourceError> {
-        let connector = sql::Connector::from_pool(DRIVER, pool, &self.after_connect);
+        let connector = sql::Connector::from_pool(DRIVER, pool, &self.after_connect)?;
         self.open_with(Arc::new(connector)).await
     }
 
@@ -230,7 +230,7 @@ impl MySqlOptions {
         }
         Ok(MySqlDatabase {
             inner: Arc::new(MySqlInner {
-                pool: pool.clone(),
+                connector: connector.clone(),
                 foreign: sql::ForeignBranches::default(),
                 name: self.name.unwrap_or(schema),
                 transaction_sql: TransactionSql {

@@ -144,5 +144,5 @@ fn insert_sql(rows: Vec<Statement>) -> Statement {
 }
 
 fn with_literals(statement: &Statement) -> Statement {
-    statement!(DIALECT.fill(&statement.sql, &statement.values))
+    statement!(DIALECT.literal_sql(statement))
 }

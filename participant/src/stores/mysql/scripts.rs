@@ -53,7 +53,7 @@ impl RecordSql {
         let upsert = format!(
             "INSERT INTO synod_inbox (consumer, topic, source, id, digest, {DEDUP_TIME_COLUMNS}) VALUES {} \
              ON DUPLICATE KEY UPDATE",
-            filled(&Statement::join(", ", rows))
+            DIALECT.literal_sql(&Statement::join(", ", rows))
         );
         let times = DEDUP_TIME_COLUMNS.split(", ");
         let times = Vec::from_iter(times.map(|column| format!("{column} = VALUES({column})")));
@@ -64,7 +64,7 @@ impl RecordSql {
                 times.join(", ")
             ),
             condition: oldest_time(deliveries)
-                .map(|time| filled(&statement!("? <= ?", horizon, time_value(Some(time))))),
+                .map(|time| DIALECT.literal_sql(&statement!("? <= ?", horizon, time_value(Some(time))))),
             // For an `UPDATE` with a list of keys, MariaDB may lock all rows of the inbox.
             update: format!("{upsert} is_applied = TRUE"),
             // A row counts twice if it is updated, and once if it is inserted.
@@ -80,10 +80,6 @@ impl RecordSql {
             row_count: 1,
         }
     }
-}
-
-fn filled(statement: &Statement) -> String {
-    DIALECT.fill(&statement.sql, &statement.values)
 }
 
 /// Returns the tag in a row of `XA RECOVER`, if that lists the transaction of a handler.
@@ -277,8 +273,18 @@ impl ScriptStore for MySqlDatabase {
         );
         let store = &self.inner.sql_store;
         store
-            .find_applied(inbox, messages.len(), &filled(&select_rows))
+            .find_applied(inbox, messages.len(), &DIALECT.literal_sql(&select_rows))
             .await
+    }
+
+    /// The `begin` script reads no table, so it takes no snapshot.
+    async fn may_have_snapshot(&self, tag: u64, has_statements: bool) -> Result<bool, ResourceError> {
+        if !has_statements {
+            return Ok(false);
+        }
+        let lock = super::transaction_sql::snapshot_lock(tag);
+        let find = format!("SELECT 1 FROM DUAL WHERE IS_USED_LOCK('{lock}') IS NOT NULL");
+        Ok(!self.inner.sql_store.run_check(find).await?.rows.is_empty())
     }
 
     async fn terminate(&self, tag: u64) -> Result<bool, ResourceError> {

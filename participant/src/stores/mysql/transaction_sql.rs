@@ -152,14 +152,29 @@ impl TransactionSql {
                     "@synod.autocommit = @@autocommit".to_owned(),
                     format!("@synod.server = {}", enlistment.fingerprint[1]),
                 ];
+                // This follows the deadline, which releases all earlier locks.
+                let isolation = branch.map_or_else(String::new, |_| self.publish_isolation(enlistment.tag));
                 // If one of the checks fails, nothing is assigned.
                 vec![format!(
-                    "SET {}, innodb_lock_wait_timeout = {}, {NO_AUTOCOMMIT}, {deadline}",
+                    "SET {}, innodb_lock_wait_timeout = {}, {NO_AUTOCOMMIT}, {deadline}{isolation}",
                     assignments.join(", "),
                     self.lock_timeout_within(left_ms)
                 )]
             }
         }
+    }
+
+    /// Returns a further assignment, which takes the [`snapshot_lock`] if the session's level is above `READ COMMITTED`.
+    fn publish_isolation(&self, tag: u64) -> String {
+        let level = match self.flavor {
+            Flavor::MySql => "@@transaction_isolation",
+            // That name exists only since 11.1.
+            Flavor::MariaDb => "@@tx_isolation",
+        };
+        format!(
+            ", @synod.unused = IF({level} IN ('REPEATABLE-READ', 'SERIALIZABLE'), GET_LOCK('{}', 0), 0)",
+            snapshot_lock(tag)
+        )
     }
 
     fn session_checks(&self, enlistment: Enlistment, is_branch: bool) -> Vec<SessionCheck> {
@@ -285,6 +300,11 @@ impl TransactionSql {
             ),
         }
     }
+}
+
+/// Returns the name of the lock that an application's branch holds if its first read takes a snapshot for all later ones.
+pub(super) fn snapshot_lock(tag: u64) -> String {
+    format!("synod.snapshot.{tag}")
 }
 
 /// Rolls back a branch after `XA END` or `XA PREPARE`.

@@ -28,9 +28,10 @@ pub(super) const DRIVER: Driver<PgConnection> = Driver {
     configure,
     user: PgConnectOptions::get_username,
     tls_level: |options| match options.get_ssl_mode() {
-        PgSslMode::Disable | PgSslMode::Allow | PgSslMode::Prefer => TlsLevel::Optional,
-        PgSslMode::Require => TlsLevel::Required,
-        PgSslMode::VerifyCa | PgSslMode::VerifyFull => TlsLevel::Verified,
+        PgSslMode::Disable | PgSslMode::Allow | PgSslMode::Prefer => Some(TlsLevel::Optional),
+        PgSslMode::Require => Some(TlsLevel::Required),
+        PgSslMode::VerifyCa => None,
+        PgSslMode::VerifyFull => Some(TlsLevel::Verified),
     },
     without_tls_cache: |options| options.clone().ssl_mode(options.get_ssl_mode()),
     read_only_sql: "SELECT current_setting('transaction_read_only')::bool",

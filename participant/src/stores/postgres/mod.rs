@@ -201,13 +201,14 @@ use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
     Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, InDoubtBranch,
-    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, TaskLease, WaitMonitor, Watermark,
+    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, SnapshotPoint, TaskLease, WaitMonitor,
+    Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, SqlStore, SystemDatabase as _};
 use crate::stores::{Identify, Rebind};
 
-pub use crate::stores::sql::Isolation;
+pub use crate::stores::sql::{Isolation, Savepoint};
 pub use options::PostgresOptions;
 pub use transaction::PostgresTransaction;
 #[cfg(feature = "agent")]
@@ -234,7 +235,7 @@ impl std::fmt::Debug for PostgresDatabase {
 
 struct PostgresInner {
     options: PostgresOptions,
-    pool: PgPool,
+    connector: Arc<sql::Connector<PgConnection>>,
     name: String,
     transaction_sql: transaction_sql::TransactionSql,
     foreign: sql::ForeignBranches,
@@ -287,9 +288,11 @@ impl PostgresDatabase {
 
     /// Returns the pool for work outside global transactions: the one passed to
     /// [`PostgresOptions::open_pool`], or one created when the database was opened.
+    ///
+    /// A transaction or a handler that takes a connection from it fails, except in [`outside`](crate::outside).
     #[must_use]
     pub fn pool(&self) -> &PgPool {
-        &self.inner.pool
+        self.inner.connector.pool()
     }
 
     /// Binds the database to a different coordinator. No other process may be connected to it.
@@ -417,6 +420,10 @@ impl ResourceManager for PostgresDatabase {
 
     async fn blocker(&self, branch: &BranchId) -> Option<Blocker> {
         sql::LockPoller::blocker(&self.inner, *branch).await
+    }
+
+    fn snapshot_point(&self) -> Option<SnapshotPoint> {
+        (self.isolation > Isolation::ReadCommitted).then_some(SnapshotPoint::Begin)
     }
 
     fn wait_monitor(&self) -> Option<WaitMonitor> {

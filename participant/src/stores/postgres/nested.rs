@@ -8,7 +8,7 @@
 use futures::future::BoxFuture;
 use sqlx::{Connection as _, Postgres, Transaction};
 
-use super::{PostgresDatabase, PostgresTransaction};
+use super::{PostgresDatabase, PostgresTransaction, Savepoint};
 use crate::inbox::HandlerTransaction;
 use crate::transaction::BranchTransaction;
 
@@ -47,11 +47,11 @@ impl BranchTransaction<PostgresDatabase> {
     ///
     /// # Errors
     /// See [`PostgresTransaction::begin`].
-    pub async fn begin(&mut self) -> sqlx::Result<Transaction<'_, Postgres>> {
-        self.tx.begin().await
+    pub async fn begin(&mut self) -> sqlx::Result<Savepoint<'_, Postgres>> {
+        Savepoint::track(self.open_savepoint(), self.tx.begin()).await
     }
 
-    /// Runs `work` in a nested transaction.
+    /// Runs `work` in a [nested transaction](Savepoint).
     ///
     /// # Errors
     /// See [`PostgresTransaction::transaction`].
@@ -61,7 +61,7 @@ impl BranchTransaction<PostgresDatabase> {
         T: Send,
         E: From<sqlx::Error> + Send,
     {
-        self.tx.transaction(work).await
+        self.begin().await?.run(work).await
     }
 }
 

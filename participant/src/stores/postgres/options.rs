@@ -194,7 +194,7 @@ impl PostgresOptions {
     /// # Errors
     /// Same as [`open`](Self::open).
     pub async fn open_pool(self, pool: &PgPool) -> Result<PostgresDatabase, ResourceError> {
-        let connector = sql::Connector::from_pool(DRIVER, pool, &self.after_connect);
+        let connector = sql::Connector::from_pool(DRIVER, pool, &self.after_connect)?;
         self.open_with(Arc::new(connector)).await
     }
 
@@ -263,7 +263,7 @@ impl PostgresOptions {
         let standbys = Arc::new(Standbys::default());
         Ok(PostgresDatabase {
             inner: Arc::new(PostgresInner {
-                pool: pool.clone(),
+                connector: connector(),
                 name,
                 transaction_sql: TransactionSql {
                     tables: tables.clone(),

@@ -6,7 +6,7 @@ use synod_proto::ids::BranchId;
 use super::messages::DIALECT;
 use super::standbys::HAS_STANDBYS;
 use super::transaction_sql::{
-    FORBID_WRITES, SERVER_FINGERPRINT, TransactionSql, end_read_only_work, forbid_commit, gid,
+    FORBID_WRITES, SERVER_FINGERPRINT, TransactionSql, end_read_only_work, find_snapshot, forbid_commit, gid,
 };
 use super::{PgBranchPhase, PostgresDatabase, termination};
 use crate::inbox::Delivery;
@@ -263,6 +263,12 @@ impl ScriptStore for PostgresDatabase {
         );
         let store = &self.inner.sql_store;
         store.find_applied(inbox, messages.len(), &select_rows).await
+    }
+
+    /// The `begin` script itself takes the snapshot.
+    async fn may_have_snapshot(&self, tag: u64, _has_statements: bool) -> Result<bool, ResourceError> {
+        let found = self.inner.sql_store.run_check(find_snapshot(tag)).await?;
+        Ok(!found.rows.is_empty())
     }
 
     async fn terminate(&self, tag: u64) -> Result<bool, ResourceError> {

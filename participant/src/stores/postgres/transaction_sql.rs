@@ -93,14 +93,14 @@ impl TransactionSql {
             // This calls no routine of Synod's, because the session may have a role without access to them.
             Application(enlistment) => {
                 let [_, server] = enlistment.fingerprint;
-                let setup = format!(
-                    "{}, {}",
+                let mut setup = vec![
                     self.set_time_limits(owner, left_ms, gtid),
-                    lock_tag(enlistment.tag)
-                );
+                    lock_tag(enlistment.tag),
+                ];
+                setup.extend(gtid.map(|_| publish_snapshot(enlistment.tag)));
                 format!(
                     "SET TRANSACTION READ WRITE; {} {}",
-                    require_primary(server, &setup),
+                    require_primary(server, &setup.join(", ")),
                     forbid_commit(owner)
                 )
             }
@@ -357,6 +357,23 @@ pub(super) fn forbid_commit(owner: ConnectionOwner) -> String {
 /// `application_name` has the tag too, and is faster to check, but only the lock survives a `RESET ALL` by the work.
 fn lock_tag(tag: u64) -> String {
     format!("pg_try_advisory_xact_lock_shared({tag})")
+}
+
+/// Returns an expression that locks the negative of a branch's tag if the branch has a snapshot for all its reads.
+fn publish_snapshot(tag: u64) -> String {
+    format!(
+        "CASE WHEN current_setting('transaction_isolation') IN ('repeatable read', 'serializable') \
+         THEN pg_try_advisory_xact_lock_shared(-{tag}) END"
+    )
+}
+
+/// Returns a query that has a row if the branch has run [`publish_snapshot`] with effect.
+#[cfg(feature = "agent")]
+pub(super) fn find_snapshot(tag: u64) -> String {
+    format!(
+        "SELECT 1 FROM pg_catalog.pg_lock_status() WHERE locktype = 'advisory' \
+         AND (classid::bigint << 32 | objid::bigint) = -{tag}"
+    )
 }
 
 /// Checks the work of an application's read-only route. It repeats the check of the tag in `synod_finish_work`, because such

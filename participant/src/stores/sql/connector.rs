@@ -2,18 +2,19 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use sqlx::pool::PoolOptions;
-use sqlx::{Connection, Pool};
+use sqlx::{Connection, Database, Pool};
 use synod_proto::secrets;
 use tokio::time::{Instant, sleep};
 
 use super::SqlConnection;
 use super::pool::{SLOW_STEP_TIMEOUT, is_timeout, within_connect_timeout};
 use super::url::{DatabaseUrl, Driver, Host, TlsLevel};
+use crate::confinement;
 use crate::error::sql::is_rejected_login;
 use crate::error::text::explain_certificate;
 use crate::resource::ResourceError;
@@ -73,6 +74,8 @@ pub(in crate::stores) struct Connector<C: Connection> {
     driver: Driver<C>,
     /// The pool for the application's work outside global transactions.
     pub(in crate::stores) pool: Pool<C::Database>,
+    /// Takes the place of the application's own pool in confined work.
+    guarded_pool: OnceLock<Pool<C::Database>>,
     /// `None` if the application has given the pool. Its current options then apply.
     source: Option<UrlSource<C>>,
     pub(super) after_connect: AfterConnect<C>,
@@ -112,10 +115,18 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
         driver: Driver<C>,
         pool: &Pool<C::Database>,
         after_connect: &AfterConnect<C>,
-    ) -> Self {
+    ) -> Result<Self, ResourceError> {
+        driver
+            .checked_tls_level(&pool.connect_options())
+            .map_err(ResourceError::Invalid)?;
+        Ok(Self::new(driver, pool, after_connect))
+    }
+
+    fn new(driver: Driver<C>, pool: &Pool<C::Database>, after_connect: &AfterConnect<C>) -> Self {
         Self {
             driver,
             pool: pool.clone(),
+            guarded_pool: OnceLock::new(),
             source: None,
             after_connect: after_connect.clone(),
             has_logged_in: AtomicBool::new(false),
@@ -149,9 +160,17 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
                     tls_level: url.tls_level,
                     target: Mutex::new(PoolTarget { address, options }),
                 }),
-                ..Self::from_pool(driver, &pool, after_connect)
+                ..Self::new(driver, &pool, after_connect)
             }
         }))
+    }
+
+    /// Returns the pool for the application. Confined work gets no connection from it (T30).
+    pub(in crate::stores) fn pool(&self) -> &Pool<C::Database> {
+        match self.source.is_none() && confinement::is_confined() {
+            true => self.guarded_pool.get_or_init(|| guarded_copy(&self.pool)),
+            false => &self.pool,
+        }
     }
 
     /// Connects and logs in, within `timeout` for each host. Does not run the application's callback.
@@ -305,6 +324,7 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
             .before_acquire(move |connection, metadata| {
                 let connector = for_idle.upgrade();
                 Box::pin(async move {
+                    confinement::guard_pool().await;
                     if connector
                         .as_ref()
                         .is_some_and(|connector| connector.is_outdated(metadata.age))
@@ -325,6 +345,7 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
             .after_connect(move |connection, _| {
                 let (connector, hook) = (for_new.upgrade(), hook.clone());
                 Box::pin(async move {
+                    confinement::guard_pool().await;
                     if let Some(connector) = connector.filter(|connector| connector.selects_primary())
                         && driver.require_primary(connection).await.is_err()
                     {
@@ -365,6 +386,29 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
             }
         }
     }
+}
+
+/// Returns a pool like the application's own, to which sqlx cannot add a hook. A clone of it may still be used outside the confined
+/// work, so each of its connections is taken from the original, whose hooks have set it up.
+fn guarded_copy<DB: Database>(original: &Pool<DB>) -> Pool<DB> {
+    let source = original.clone();
+    let options = original.options().clone().min_connections(0);
+    options
+        .before_acquire(|_, _| {
+            Box::pin(async {
+                confinement::guard_pool().await;
+                Ok(true)
+            })
+        })
+        .after_connect(move |connection, _| {
+            let source = source.clone();
+            Box::pin(async move {
+                confinement::guard_pool().await;
+                let unused = std::mem::replace(connection, source.acquire().await?.detach());
+                unused.close().await
+            })
+        })
+        .connect_lazy_with((*original.connect_options()).clone())
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

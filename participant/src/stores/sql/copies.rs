@@ -92,7 +92,7 @@ where
         }
         let dialect = self.dialect();
         statements.extend(audit_log::append_sql(dialect.messages, &audit, &[]));
-        let statements = Vec::from_iter(statements.iter().map(|one| dialect.fill(&one.sql, &one.values)));
+        let statements = Vec::from_iter(statements.iter().map(|one| dialect.literal_sql(one)));
         let script = format!("{}; {}; COMMIT", dialect.begin, statements.join("; "));
         // These connections are exempt from MySQL's `sql_safe_updates`.
         self.run_messaging(vec![statement!(script)]).await.map(drop)

@@ -80,6 +80,11 @@ pub(in crate::stores) struct Dialect {
 }
 
 impl Dialect {
+    /// Returns a statement's text with its values [filled](Self::fill) in.
+    pub(in crate::stores) fn literal_sql(&self, statement: &Statement) -> String {
+        self.fill(&statement.sql, &statement.values)
+    }
+
     /// Substitutes values into a statement. This is safe from SQL injection because text and bytes are
     /// hex-encoded.
     pub(in crate::stores) fn fill(&self, statement: &str, values: &[SqlValue]) -> String {

@@ -27,6 +27,7 @@ mod probe;
 mod read_bound;
 mod rebind;
 mod replication;
+mod savepoint;
 mod schema;
 #[cfg(all(test, feature = "agent"))]
 pub(super) mod script_samples;
@@ -74,6 +75,7 @@ pub(super) use rebind::rebind;
 pub(super) use replication::Replication;
 #[cfg(feature = "postgres")]
 pub(crate) use replication::ReplicationError;
+pub use savepoint::Savepoint;
 #[cfg(feature = "mysql")]
 pub(super) use schema::with_checksum;
 pub(super) use schema::{Migrations, Migrator, OpenMode, SchemaVersion};

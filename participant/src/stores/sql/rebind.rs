@@ -51,7 +51,7 @@ pub(in crate::stores) async fn rebind(
         "UPDATE synod_fence SET token = 0 WHERE name >= ''".to_owned(),
     ];
     let audit = audit_log::append_sql(database.dialect().messages, &rebind.audit_record(), &[]);
-    script.extend(audit.map(|statement| database.dialect().fill(&statement.sql, &statement.values)));
+    script.extend(audit.map(|statement| database.dialect().literal_sql(&statement)));
     database.change(&script).await?;
     store.identity(Some(rebind.to)).await?;
     rebind.log();

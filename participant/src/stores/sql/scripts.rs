@@ -10,8 +10,7 @@ use synod_proto::ids::{BranchId, UnixMillis};
 
 pub(crate) use super::health::HealthCheck;
 use super::{
-    Dialect, Enlistment, SqlConnection, SqlStore, Statement, SystemDatabase as _, horizon_sql, state_name,
-    statement,
+    Dialect, Enlistment, SqlConnection, SqlStore, SystemDatabase as _, horizon_sql, state_name, statement,
 };
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
@@ -120,6 +119,10 @@ pub(crate) trait ScriptStore: Send + Sync {
         messages: &[MessageIdentity],
     ) -> Result<AppliedMessages, ResourceError>;
 
+    /// Returns whether the branch with this tag runs above `READ COMMITTED`, and may have taken its snapshot. The application
+    /// chooses the level, so the `begin` script publishes it in a lock.
+    async fn may_have_snapshot(&self, tag: u64, has_statements: bool) -> Result<bool, ResourceError>;
+
     /// Terminates the connection on which the transaction with this tag is open. Returns whether there was one.
     async fn terminate(&self, tag: u64) -> Result<bool, ResourceError>;
 }
@@ -143,7 +146,6 @@ pub(in crate::stores) struct BarrierSql {
 impl BarrierSql {
     pub(in crate::stores) fn new(dialect: &Dialect, barrier: &str, id: StepId, row: &BarrierRow) -> Self {
         let (sql, name) = (dialect.messages, dialect.name);
-        let fill = |statement: Statement| dialect.fill(&statement.sql, &statement.values);
         let (owner, key) = (name(barrier), name(&id.to_string()));
         let is_row = statement!("barrier = ? AND id = ?", owner.clone(), key.clone());
         let state = statement!("(SELECT state FROM synod_barrier WHERE ?)", is_row.clone());
@@ -155,13 +157,13 @@ impl BarrierSql {
             StepState::Confirmed | StepState::Cancelled => statement!("? = 'tried'", state),
         };
         Self {
-            insert: fill(statement!(
+            insert: dialect.literal_sql(&statement!(
                 "INSERT INTO synod_barrier (barrier, id, state, output) VALUES (?, ?, '', '')",
                 owner,
                 key
             )),
-            condition: fill(condition),
-            update: fill(statement!(
+            condition: dialect.literal_sql(&condition),
+            update: dialect.literal_sql(&statement!(
                 "UPDATE synod_barrier SET state = ?, output = ?, try_digest = ?, end_digest = ? WHERE ?",
                 name(state_name(row.state)),
                 &row.output[..],
@@ -188,7 +190,7 @@ where
         self.require_writes().await?;
         let dialect = self.dialect();
         let horizon = horizon_sql(dialect.messages, (dialect.name)(inbox).into());
-        let horizon = dialect.fill(&horizon.sql, &horizon.values);
+        let horizon = dialect.literal_sql(&horizon);
         let select = format!("SELECT -1, {horizon} UNION ALL {select_rows}");
         let found = self.find_commit(&select, |found| found.rows.len() > 1).await?;
         let mut applied = AppliedMessages {

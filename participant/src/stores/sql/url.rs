@@ -29,7 +29,7 @@ const TLS_FILES: [(&str, TlsLevel); 6] = [
 pub(in crate::stores) enum TlsLevel {
     Optional,
     Required,
-    /// The server's certificate is checked.
+    /// The server's certificate and name are checked.
     Verified,
 }
 
@@ -46,7 +46,8 @@ pub(in crate::stores) struct Driver<C: Connection> {
     /// Completes the options that sqlx has parsed.
     pub(in crate::stores) configure: fn(C::Options, &Parameters<'_>) -> Result<C::Options, String>,
     pub(in crate::stores) user: fn(&C::Options) -> &str,
-    pub(in crate::stores) tls_level: fn(&C::Options) -> TlsLevel,
+    /// Returns `None` for the mode that checks the server's certificate, but not its name.
+    pub(in crate::stores) tls_level: fn(&C::Options) -> Option<TlsLevel>,
     /// Copies options without the certificates and keys that sqlx has cached in them.
     pub(in crate::stores) without_tls_cache: fn(&C::Options) -> C::Options,
     /// A query that returns 1 if the server rejects writes.
@@ -55,8 +56,18 @@ pub(in crate::stores) struct Driver<C: Connection> {
     pub(in crate::stores) reject_replica: fn(&mut C) -> BoxFuture<'_, Result<(), ResourceError>>,
 }
 
-#[cfg(feature = "agent")]
 impl<C: Connection> Driver<C> {
+    /// Rejects `verify-ca`. sqlx trusts the public CAs beside the given one, so anyone could get a certificate that passes.
+    pub(super) fn checked_tls_level(&self, options: &C::Options) -> Result<TlsLevel, String> {
+        (self.tls_level)(options).ok_or_else(|| {
+            format!(
+                "a TLS mode that verifies only the CA would accept every publicly trusted certificate; use {}",
+                self.tls_advice
+            )
+        })
+    }
+
+    #[cfg(feature = "agent")]
     pub(in crate::stores) fn check_url(&self, url: &str) -> Result<(), ResourceError> {
         let parsed = DatabaseUrl::read(self, url).map(drop);
         parsed.map_err(|error| ResourceError::Invalid(error.to_string()))
@@ -137,7 +148,7 @@ impl<C: Connection> DatabaseUrl<C> {
                 options: (driver.configure)(options, &parameters).map_err(Malformed)?,
             });
         }
-        let tls_level = (driver.tls_level)(&hosts[0].options);
+        let tls_level = driver.checked_tls_level(&hosts[0].options).map_err(Malformed)?;
         Ok(Self {
             text: url.to_owned(),
             user: (driver.user)(&hosts[0].options).to_owned(),

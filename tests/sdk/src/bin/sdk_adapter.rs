@@ -74,7 +74,8 @@ fn sql_error(error: sqlx::Error) -> Value {
     let number = server
         .try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>()
         .map(|one| one.number().to_string());
-    json!({ "message": server.message(), "code": number.or(server.code().map(Into::into)) })
+    let code = number.or(server.code().map(Into::into));
+    json!({ "message": server.message(), "code": code, "table": server.table(), "constraint": server.constraint() })
 }
 
 async fn note(event: &str, body: &Value) -> Result<()> {
@@ -226,6 +227,9 @@ struct Scope {
     is_committing: bool,
     branches: BTreeMap<String, Branch>,
     hooks: Vec<String>,
+    /// Everything that a savepoint's rollback cannot undo, with its field in `undone`.
+    journal: Vec<(&'static str, Value)>,
+    undone: BTreeMap<&'static str, Vec<Value>>,
     status: u16,
     is_rollback_only: bool,
     /// Whether a successful `end` asks for the next job.
@@ -277,6 +281,8 @@ impl Scope {
             is_committing: false,
             branches: BTreeMap::new(),
             hooks: Vec::new(),
+            journal: Vec::new(),
+            undone: BTreeMap::new(),
             status: 200,
             is_rollback_only: false,
             is_worker: request["op"] == "subscribe",
@@ -430,6 +436,8 @@ impl Scope {
             self.execute(database, text(&op["on"]), &statement).await?;
         } else if let Some(statement) = is("local") {
             self.run_in_savepoint(text(statement), text(&op["end"])).await?;
+        } else if let Some(ops) = is("savepoint") {
+            self.work_in_savepoint(ops, text(&op["end"]), attempt).await?;
         } else if let Some(ops) = is("spawn") {
             // The harness lets the rest outlast the scope, so it need not run.
             self.work(&json!([ops[0]]), attempt).await?;
@@ -450,7 +458,9 @@ impl Scope {
         } else if let Some(input) = is("step") {
             self.run_step(input).await?;
         } else if let Some(name) = is("lock") {
-            self.request(&json!({ "op": "lock", "name": name })).await?;
+            let branches = (!has_defect("hides-snapshot")).then_some(&self.reports);
+            self.request(&json!({ "op": "lock", "name": name, "branches": branches }))
+                .await?;
         } else if let Some(event) = is("note") {
             note(text(event), &Value::Null).await?;
         } else if let Some(event) = is("hook") {
@@ -469,7 +479,10 @@ impl Scope {
 
     async fn execute(&mut self, database: &str, on: &str, statement: &str) -> Result<()> {
         match on {
-            "pool" if !has_defect("has-no-guard") => {
+            "unregistered" | "detached" if has_defect("guards-only-its-pools") => {
+                run_on_pool(database, statement).await
+            }
+            "pool" | "unregistered" | "detached" if !has_defect("has-no-guard") => {
                 let error =
                     failure("the statement is not part of the transaction; use `enlist` or `outside`");
                 Err(self.misuse.insert(error).clone())
@@ -480,6 +493,9 @@ impl Scope {
     }
 
     async fn run_in_branch(&mut self, database: &str, statement: &str) -> Result<()> {
+        if database != "a" && !statement.starts_with("SELECT") {
+            self.journal.push(("databases", database.into()));
+        }
         let branch = self.enlist(database).await?;
         branch.is_broken = true;
         let result = branch.sql.run(statement).await;
@@ -503,12 +519,31 @@ impl Scope {
         Ok(())
     }
 
+    async fn work_in_savepoint(&mut self, ops: &Value, end: &str, attempt: u64) -> Result<()> {
+        self.run_in_branch("a", "SAVEPOINT block").await?;
+        let (hook_count, journal_length) = (self.hooks.len(), self.journal.len());
+        self.work(ops, attempt).await?;
+        if end == "commit" {
+            return self.run_in_branch("a", "RELEASE SAVEPOINT block").await;
+        }
+        if !has_defect("keeps-undone-hooks") {
+            self.hooks.truncate(hook_count);
+        }
+        for (field, id) in self.journal.split_off(journal_length) {
+            if !has_defect("keeps-undone-calls") {
+                self.undone.entry(field).or_default().push(id);
+            }
+        }
+        self.run_in_branch("a", "ROLLBACK TO SAVEPOINT block").await
+    }
+
     async fn run_step(&mut self, input: &Value) -> Result<()> {
         if has_defect("tries-early") {
             note("try", input).await?;
         }
         let request = json!({ "op": "try", "database": "a", "step": "payment", "input": input.to_string() });
         let step = self.request(&request).await?;
+        self.journal.push(("steps", step["id"].clone()));
         note("try", input).await?;
         let insert = insert_sql(text(input));
         match text(input).split_once(':') {
@@ -532,6 +567,7 @@ impl Scope {
         let call = self
             .request(&json!({ "op": "call", "method": "POST", "target": url, "branches": self.reports }))
             .await?;
+        self.journal.push(("calls", call["call"].clone()));
         let request = HTTP
             .post(url)
             .header("synod-context-bin", text(&call["headers"]["synod-context-bin"]));
@@ -616,6 +652,7 @@ impl Scope {
             "op": "end",
             "error": error,
             "branches": reports,
+            "undone": std::mem::take(&mut self.undone),
             "hooks": !self.hooks.is_empty(),
             "next": self.is_worker && error.is_none(),
         });
@@ -868,11 +905,23 @@ async fn join(
     }
     let headers = reply["headers"].as_object().into_iter().flatten();
     let headers = headers.map(|(name, value)| (name.parse().unwrap(), text(value).parse().unwrap()));
-    (
-        StatusCode::from_u16(status).unwrap(),
-        headers.collect(),
-        text(&reply["message"]).to_owned(),
-    )
+    let mut message = text(&reply["message"]).to_owned();
+    if context.is_none() && mode != "required" && !has_defect("shows-internal-text") {
+        let reference = format!("{:016x}", fastrand::u64(..));
+        eprintln!("{reference}: {message}");
+        message = format!("the request failed; reference {reference}");
+    }
+    (StatusCode::from_u16(status).unwrap(), headers.collect(), message)
+}
+
+/// Has no local transactions of its own, so it only stands for an SDK that notices one, or for one that does not.
+async fn enclosed(Json(body): Json<Value>) -> Json<Value> {
+    match has_defect("begins-in-local-transaction") {
+        true => initiate(Json(body)).await,
+        false => outcome(Err(failure(
+            "a local transaction is open; begin the Synod transaction first",
+        ))),
+    }
 }
 
 async fn barrier(body: &Value) -> Result<Value> {
@@ -985,6 +1034,7 @@ async fn main() {
             "/barrier",
             post(async |Json(body): Json<Value>| outcome(barrier(&body).await)),
         )
+        .route("/enclosed", post(enclosed))
         .route("/late", post(late))
         .route(
             "/local",

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use clap::Parser;
 use futures::FutureExt as _;
 use synod_processes::process::command;
-use synod_sdk_tests::{Adapter, Engine, World, deadlocks, rules};
+use synod_sdk_tests::{Adapter, Engine, Escape, World, deadlocks, rules};
 use tokio::process::Command;
 
 /// Checks that an adapter follows the SDK rules, with a temporary cluster, two agents and a database server.
@@ -23,6 +23,9 @@ struct Arguments {
     /// The adapter's value of INTEGRATION
     #[arg(long, env = "INTEGRATION", default_value = "")]
     integration: String,
+    /// A way to write outside the transaction for which the integration has no hook. Can be repeated
+    #[arg(long)]
+    undetected: Vec<Escape>,
     /// The command that starts an instance. The harness signals that process, so a script must use `exec`
     #[arg(last = true, required = true)]
     command: Vec<String>,
@@ -39,6 +42,7 @@ async fn main() -> ExitCode {
         engine: ARGUMENTS.engine,
         integration: &ARGUMENTS.integration,
         command: adapter_command,
+        undetected: &ARGUMENTS.undetected,
     };
     let mut world = World::start(adapter).await;
     let mut cases = rules::cases(&world);
