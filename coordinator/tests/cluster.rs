@@ -42,8 +42,9 @@ async fn aborted(client: &mut GrpcClient, gtid: Gtid, cluster_id: ClusterId, rea
     decision.try_into().expect("well formed")
 }
 
-fn requested(reason: &str) -> AbortCause {
-    AbortCause::new(AbortKind::Requested, reason.to_owned())
+/// The outcome does not have a service's reason (T31).
+fn requested() -> AbortCause {
+    AbortCause::new(AbortKind::Requested, "")
 }
 
 /// B8, T5, T6: the first proposal becomes the outcome, and every later proposal receives exactly that
@@ -87,7 +88,7 @@ async fn b8_unary_calls_decide_once() {
         assert_eq!(outcome(&mut client, one).await, committed);
 
         let two = gtid();
-        let first = Decision::Aborted(requested("changed my mind"));
+        let first = Decision::Aborted(requested());
         assert_eq!(
             aborted(&mut client, two, cluster_id, "changed my mind").await,
             first
@@ -310,7 +311,7 @@ async fn outcomes_survive_a_full_cluster_restart() {
         );
         assert_eq!(
             outcome(&mut client, two).await,
-            TransactionStatus::Aborted(requested("no"))
+            TransactionStatus::Aborted(requested())
         );
     })
     .await;
@@ -333,7 +334,7 @@ async fn graceful_shutdown_closes_sessions_and_steps_down() {
         let mut client = cluster.client(next).await;
         let (_session, _) = RawSession::attached(&mut client, resource(1)).await;
         let aborted = aborted(&mut client, gtid(), cluster_id, "after").await;
-        assert_eq!(aborted, Decision::Aborted(requested("after")));
+        assert_eq!(aborted, Decision::Aborted(requested()));
         // Without a quorum, the last replica steps down and reports only outcomes that it has applied.
         for id in cluster.ids().into_iter().filter(|id| *id != next) {
             cluster.shut_down(id).expect("graceful shutdown");

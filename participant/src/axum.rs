@@ -64,6 +64,8 @@ use crate::error::{AsError, http_status};
 use crate::session::Participant;
 use crate::transaction::Error;
 
+const NO_LAYER: &str = "this route is not under `participant.axum_layer()`, so it cannot join a transaction";
+
 impl Participant {
     /// Returns the layer for an axum server's transactional routes. See the [module](crate::axum).
     ///
@@ -296,10 +298,7 @@ impl<S: Sync> OptionalFromRequestParts<S> for IncomingCall {
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Option<Self>, Error> {
         match parts.extensions.get::<UnderLayer>() {
             Some(_) => Ok(Self::from_extensions(&parts.extensions)),
-            None => Err(Error::Invalid(
-                "this route is not under `participant.axum_layer()`, so it cannot join a transaction"
-                    .to_owned(),
-            )),
+            None => Err(Error::Invalid(NO_LAYER.to_owned())),
         }
     }
 }
@@ -321,7 +320,8 @@ pub fn error_response<M>(error: &impl AsError<M>) -> Response {
 
 fn problem(error: &(dyn std::error::Error + 'static), is_callee: bool) -> Response {
     let (status, message) = (http_status(error), error_message(error));
-    let detail = match is_callee || is_addressed_to_client(error) {
+    // Without the layer, nothing has noticed that the request is a call.
+    let detail = match is_callee || message == NO_LAYER || is_addressed_to_client(error) {
         true => message.clone(),
         false => public_message(error),
     };

@@ -735,7 +735,7 @@ async fn retry_repeats_outages_at_any_depth_but_not_business_errors() {
     leaf.assert_committed(&attempts[1..]).await;
 }
 
-/// The coordinator records abort causes, and operators can read them.
+/// Errors reach logs and traces. The outcome in the replicated log has no text at all.
 #[tokio::test]
 async fn messages_omit_the_credentials_and_query_of_urls() {
     let fixture = Fixture::start().await;
@@ -762,7 +762,7 @@ async fn messages_omit_the_credentials_and_query_of_urls() {
         messages.push(txn.commit().await.unwrap_err().to_string());
         let (_, attempts) = fixture.retry(request()).await;
         match fixture.caller.participant.outcome(attempts[0]).await.unwrap() {
-            TransactionStatus::Aborted(cause) => messages.push(cause.text),
+            TransactionStatus::Aborted(cause) => assert_eq!(cause.text, ""),
             other => panic!("expected an abort, got {other:?}"),
         }
         for message in messages {

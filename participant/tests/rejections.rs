@@ -76,6 +76,29 @@ async fn a_method_returns_errors_of_any_type() {
     }
 }
 
+#[tokio::test]
+async fn client_outside_the_transaction_gets_a_reference_in_place_of_an_errors_text() {
+    let coordinator = TestCoordinator::start().await;
+    let service = TestService::start(&coordinator).await;
+    let (logs, _guard) = LogCapture::start();
+    let method = handler(async |request| match &*request.get_ref().name {
+        "ada" => Err(synod::Error::Deadlock("another user's transaction".into()).into()),
+        _ => Err(Status::out_of_range("too few")),
+    });
+    let mut client = ShopClient::new(service.serve(method).await);
+
+    let failure = client.call(item("ada", 1)).await.unwrap_err();
+    assert_eq!(failure.code(), Code::Aborted);
+    let reference = failure
+        .message()
+        .strip_prefix("the request failed; reference ")
+        .unwrap();
+    assert!(logs.lines_with(reference)[0].contains("another user's transaction"));
+
+    let refusal = client.call(item("bob", 1)).await.unwrap_err();
+    assert_eq!(code_and_message(&refusal), (Code::OutOfRange, "too few"));
+}
+
 /// HTTP/2 clients accept 16 KiB of headers. A larger error keeps its code and the start of its message, is
 /// marked as truncated, and is not mistaken for an outage.
 #[tokio::test]

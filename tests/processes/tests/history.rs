@@ -249,7 +249,7 @@ async fn console_loses_nothing_in_a_planned_change_of_leader() {
 }
 
 #[tokio::test]
-async fn abort_causes_omit_the_credentials_and_queries_of_urls() {
+async fn abort_causes_omit_the_credentials_paths_and_queries_of_urls() {
     const MESSAGE: &str = "cannot reach https://ada:secret@bank/pay?token=secret";
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("causes", directory.path()).await;
@@ -282,9 +282,12 @@ async fn abort_causes_omit_the_credentials_and_queries_of_urls() {
     for gtid in gtids {
         let shown = eventually("the cause is recorded", async || {
             let shown = cluster.cli(&["txn", "get", &gtid]).await.1.to_string();
-            shown.contains("bank/pay").then_some(shown)
+            shown.contains("cannot reach https://bank/…").then_some(shown)
         })
         .await;
-        assert!(!shown.contains("secret"), "{shown}");
+        assert!(
+            !shown.contains("secret") && !shown.contains("bank/pay"),
+            "{shown}"
+        );
     }
 }

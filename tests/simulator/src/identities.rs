@@ -2,7 +2,7 @@
 //! subject that the transport would have derived from one.
 
 use synod_proto::auth::{Identity, Role, Subject};
-use synod_proto::ids::{ReplicaId, ResourceId};
+use synod_proto::ids::{CallId, ExecutionId, ReplicaId, ResourceId};
 
 /// Returns the subject with this role and name.
 pub fn subject(role: Role, name: &str) -> Subject {
@@ -33,3 +33,6 @@ pub fn intruder(role: Role) -> Subject {
 
 /// Appears in every text that the intruder sends, so that the checker recognizes it anywhere.
 pub const FORGED: &str = "forged";
+
+/// Marks the cause of a forged abort, whose text the leader would remove.
+pub const FORGED_BRANCH: (CallId, ExecutionId) = (CallId(u64::MAX), ExecutionId(u64::MAX));

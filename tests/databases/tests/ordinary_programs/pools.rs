@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use axum::{Router, routing::post};
 use sqlx::Executor as _;
 use sqlx::postgres::PgPoolOptions;
+use synod::inbox::{Delivery, Inbox};
+use synod::outbox::Sink as _;
 use synod::stores::postgres::PostgresDatabase;
 use synod::{BoxError, IncomingCall};
 use synod_processes::eventually;
@@ -137,6 +139,24 @@ async fn t30_handler_of_a_barrier_cannot_write_on_the_pool() -> Result<(), BoxEr
         Ok::<_, BoxError>(())
     });
     assert!(tried.await.unwrap_err().to_string().contains(REMEDY));
+    assert!(effects(&shop.stock).await.is_empty());
+    Ok(())
+}
+
+#[tokio::test]
+async fn t30_handler_of_an_inbox_cannot_write_on_the_pool() -> Result<(), BoxError> {
+    let shop = Shop::start().await?;
+    let stock = shop.stock.clone();
+    let inbox = Inbox::builder(&shop.stock, "stock").handle("placed", move |_, _tx| {
+        let stock = stock.clone();
+        async move {
+            sqlx::query(INSERT).bind("escaped").execute(stock.pool()).await?;
+            Ok(())
+        }
+    });
+    let delivery = Delivery::new("orders".to_owned(), "1".to_owned(), "placed".to_owned());
+    let error = inbox.open().await?.send(vec![delivery]).await.unwrap_err();
+    assert!(error.to_string().contains(REMEDY), "{error}");
     assert!(effects(&shop.stock).await.is_empty());
     Ok(())
 }

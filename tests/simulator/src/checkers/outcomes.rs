@@ -300,7 +300,14 @@ impl OutcomeChecker {
             .records
             .get(&decide.gtid)
             .map(|record| decision_of(record, &decide.proposal, shared));
+        // T31: only the initiator gets the text of a shared branch's vote.
+        let adds_text_of_vote = matches!(
+            (&recorded, decision),
+            (Some(Decision::Aborted(logged)), Decision::Aborted(sent))
+                if !shared.is_empty() && logged.text.is_empty() && (logged.kind, logged.branch) == (sent.kind, sent.branch)
+        );
         recorded.as_ref() == Some(decision)
+            || adds_text_of_vote
             || (matches!(decision, Decision::Aborted(_)) && self.is_aborted_without_record(decide.gtid))
             || (*decision == Decision::Expired && is_expired(decide.gtid, reference))
     }

@@ -14,7 +14,7 @@ use super::coverage::Coverage;
 use super::log::LogChecker;
 use super::{CheckKind, Violation, require};
 use crate::host::{Host, HostOutput};
-use crate::identities::FORGED;
+use crate::identities::{FORGED, FORGED_BRANCH};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -29,7 +29,9 @@ use synod_proto::ids::{
     BranchId, ClaimId, FencingToken, Gtid, LeaseId, ReplicaId, RequestId, ResourceId, SessionId,
 };
 use synod_proto::locks::{LeaseGrant, LockCommand, LockServiceRequest, LockServiceResponse};
-use synod_proto::session::{AbortKind, Decision, OperatorAction, Rejection, SessionRequest, SessionResponse};
+use synod_proto::session::{
+    AbortCause, AbortKind, Decision, OperatorAction, Rejection, SessionRequest, SessionResponse,
+};
 
 /// The author of the clock confirmation that a leader issues after a restore.
 const LEADER_AUTHOR: &str = "the leader";
@@ -227,9 +229,10 @@ impl AuthorizationChecker {
                 None,
             ) => {
                 if cause.kind != AbortKind::Operator {
-                    return require(!cause.text.contains(FORGED), || {
+                    require(cause.branch != Some(FORGED_BRANCH), || {
                         "a forged abort was decided".to_string()
-                    });
+                    })?;
+                    return check_no_text_of_service(cause);
                 }
                 cause.text.split_once(": ").unwrap_or_default()
             }
@@ -466,4 +469,18 @@ impl PermittedRequests {
         let encoded = Command::Locks(change).encode();
         self.lease_commands.insert((sender.clone(), encoded));
     }
+}
+
+/// T31: only the coordinator's own aborts have a text in the log.
+fn check_no_text_of_service(cause: &AbortCause) -> CheckKind {
+    let is_coordinators = match cause.kind {
+        AbortKind::Deadline | AbortKind::InitiatorLost => true,
+        AbortKind::VotedAbort => cause
+            .text
+            .starts_with("the instance that holds the shared branch is gone"),
+        _ => false,
+    };
+    require(is_coordinators || cause.text.is_empty(), || {
+        "the log has the text of a service's abort".to_string()
+    })
 }

@@ -1,6 +1,6 @@
 //! The requests that an intruder can forge from what it knows.
 
-use crate::identities::{FORGED, intruder};
+use crate::identities::{FORGED, FORGED_BRANCH, intruder};
 use crate::script;
 use crate::world::World;
 use bytes::Bytes;
@@ -120,7 +120,8 @@ impl<'a> Forger<'a> {
             self.intervene(OperatorAction::CommitLost(gtid)),
         ]);
         for kind in [AbortKind::Operator, AbortKind::Deadline, AbortKind::Requested] {
-            let cause = AbortCause::new(kind, format!("ada: {FORGED}"));
+            let mut cause = AbortCause::new(kind, format!("ada: {FORGED}"));
+            cause.branch = Some(FORGED_BRANCH);
             let branches = Vec::new();
             let abort = script::propose(self.world, gtid, Proposal::Abort { cause, branches });
             requests.push(self.decide(&abort));
