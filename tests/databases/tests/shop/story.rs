@@ -116,7 +116,7 @@ async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
     console
         .wait_for_page(
             "/transactions?search=broken",
-            &["Branch in inventory failed", "inventory.stock"],
+            &["Branch in inventory failed", "[code 1146]"],
         )
         .await;
 
