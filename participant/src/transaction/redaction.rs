@@ -102,8 +102,8 @@ mod tests {
             ),
             ("`POST /cards` overlaps", "`POST /cards` overlaps"),
             (
-                "see https://synod.example/blob/main/README.md#limits",
-                "see https://synod.example/blob/main/README.md#limits",
+                "see https://synod.example/blob/main/README.md#limitations",
+                "see https://synod.example/blob/main/README.md#limitations",
             ),
             (
                 "no hold: error returned from database: [code 23505, table holds] duplicate '4111' [x]",

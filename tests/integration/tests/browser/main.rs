@@ -142,7 +142,7 @@ async fn every_page_renders(browser: &Browser, shop: &Shop) {
         ("audit", "/audit", &[&format!("the export {MARKUP} hangs")]),
     ];
     for (name, path, texts) in pages {
-        browser.open(&shop.url.page(&path)).await;
+        browser.open(&shop.url.page(path)).await;
         for text in texts {
             browser.wait_for_text(text).await;
         }
