@@ -19,7 +19,7 @@ import {
   type Transaction,
 } from 'synod-sdk';
 import { inTransaction } from 'synod-sdk/axios';
-import { type Handle, libraries, type Name } from './databases.ts';
+import { type Handle, libraries, type Name, openUnregistered } from './databases.ts';
 import { servers } from './servers.ts';
 import { versions } from './versions.ts';
 
@@ -57,6 +57,7 @@ if (process.argv.includes('--versions')) {
 
 const axios = client === 'axios' ? (await import('axios')).default.create({ proxy: false }) : undefined;
 const databases = { a: await open(DATABASE_A, 'a'), b: await open(DATABASE_B, 'b') };
+const unregistered = await openUnregistered(DATABASE_A);
 const note = async (event: unknown, body = '') =>
   void (await fetch(`${PEER}/note/${event}`, { method: 'POST', body }));
 const synod = new Synod();
@@ -106,7 +107,11 @@ async function perform(scope: Scope, op: Op, attempt: number): Promise<unknown> 
   if ('independent' in op) return txn.independentBy(String(op.independent));
   if ('rollback_only' in op) return txn.setRollbackOnly();
   if (op.hook) return addHook(scope, name ?? 'a', String(op.hook));
-  if (op.local) return runLocal(scope, String(op.local), op.end);
+  if (op.local) return runLocal(scope, (handle) => handle.execute(String(op.local)), op.end);
+  if (op.savepoint) return runLocal(scope, () => work(scope, op.savepoint as Op[], attempt), op.end);
+  if (op.on === 'unregistered') return unregistered.query(String(op.sql));
+  // Node.js has no thread pool for JavaScript, so a timer stands for one.
+  if (op.on === 'detached') return sleep(0).then(() => use(databases.a.root, op));
   if (name && op.on === 'outside') return outside(() => use(databases[name].root, op));
   if (name) return use(op.on === 'pool' ? databases[name].root : await databases[name].enlist(scope), op);
   if (op.spawn) return spawn(scope, op.spawn as Op[]);
@@ -141,11 +146,15 @@ async function runHook(hook: string): Promise<void> {
   await note(hook);
 }
 
-function runLocal(scope: Scope, sql: string, end: unknown): Promise<void> {
+function runLocal(
+  scope: Scope,
+  block: (handle: Handle) => PromiseLike<unknown>,
+  end: unknown,
+): Promise<void> {
   const rollback = new Error('rolling back');
   const leftOpen = Promise.withResolvers<void>();
   const local = databases.a.local(scope, async (handle) => {
-    await handle.execute(sql);
+    await block(handle);
     if (end === 'rollback') throw rollback;
     if (end === 'open') await new Promise(() => leftOpen.resolve());
   });
@@ -231,6 +240,15 @@ const routes: Record<string, (body: Body) => Promise<object | undefined>> = {
   },
   async '/local'({ sql }) {
     await databases.a.root.execute(sql);
+  },
+  async '/enclosed'({ sql, ops }) {
+    const rollback = new Error('rolling back');
+    const enclosing = databases.a.enclose(async (handle) => {
+      await handle.execute(sql);
+      await initiator.transaction((txn) => work(txn, ops));
+      throw rollback;
+    });
+    await enclosing.catch((error) => (error === rollback ? undefined : Promise.reject(error)));
   },
   async '/unmarked/join'({ ops }) {
     await databases.a.root.execute(String(ops[0]?.sql));

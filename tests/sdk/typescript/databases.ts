@@ -31,6 +31,8 @@ interface Database {
   afterCommit?(scope: Scope, hook: () => Promise<void>): Promise<void>;
   /** Runs a local transaction. */
   local(scope: Scope, work: (handle: Handle) => Promise<void>): Promise<void>;
+  /** Runs the library's own transaction outside any scope. `work` ends by throwing. */
+  enclose(work: (handle: Pick<Handle, 'execute'>) => Promise<never>): Promise<void>;
 }
 
 export const libraries: Record<string, (url: string, database: Name) => Promise<Database>> = {
@@ -46,6 +48,12 @@ export const libraries: Record<string, (url: string, database: Name) => Promise<
 
 const multipleStatements = 'MULTI_STATEMENTS' in process.env;
 const engineOf = (url: string) => (url.startsWith('postgres') ? 'postgres' : 'mysql');
+
+export async function openUnregistered(url: string): Promise<{ query(sql: string): Promise<unknown> }> {
+  if (engineOf(url) === 'mysql') return (await import('mysql2/promise')).createPool(url);
+  const { Pool } = await import('pg');
+  return new Pool({ connectionString: url }).on('error', () => {});
+}
 
 async function openMysqlPool(uri: string, database: Name) {
   const { createPool } = await import('mysql2/promise');
@@ -92,6 +100,16 @@ async function withPg(
     root: toHandle(pool),
     enlist: async (scope) => toHandle(await scope.enlist(pool)),
     local: (scope, work) => scope.savepoint(pool, (client) => work(toHandle(client))),
+    async enclose(work) {
+      if (orm) return orm.drizzle(pool).transaction((tx) => work({ execute: (sql) => tx.execute(sql) }));
+      const client = await pool.connect();
+      try {
+        await client.query('BEGIN');
+        await work(toHandle(client));
+      } finally {
+        await client.query('ROLLBACK').finally(client.release);
+      }
+    },
   };
 }
 
@@ -111,6 +129,7 @@ async function withPrisma(url: string, database: Name): Promise<Database> {
     root: toHandle(prisma),
     enlist: async (scope) => toHandle(await scope.enlist(prisma)),
     local: async (scope, work) => (await scope.enlist(prisma)).$transaction((tx) => work(toHandle(tx))),
+    enclose: (work) => prisma.$transaction((tx) => work(toHandle(tx))),
   };
 }
 
@@ -127,6 +146,15 @@ async function withMysql2(uri: string, database: Name): Promise<Database> {
     root: toHandle(pool),
     enlist: async (scope) => toHandle(await scope.enlist(pool)),
     local: (scope, work) => scope.savepoint(pool, (connection) => work(toHandle(connection))),
+    async enclose(work) {
+      const connection = await pool.getConnection();
+      try {
+        await connection.beginTransaction();
+        await work(toHandle(connection));
+      } finally {
+        await connection.rollback().finally(() => connection.release());
+      }
+    },
   };
 }
 
@@ -159,6 +187,7 @@ async function withTypeorm(url: string, database: Name, packageName: string): Pr
       (await scope.enlist(dataSource)).transaction((manager) =>
         work(toHandle(manager.getRepository(Ledger))),
       ),
+    enclose: (work) => dataSource.transaction((manager) => work(toHandle(manager.getRepository(Ledger)))),
   };
 }
 
@@ -186,6 +215,7 @@ async function withKysely(url: string, database: Name): Promise<Database> {
     enlist: async (scope) => toHandle(await scope.enlist(root)),
     local: async (scope, work) =>
       (await scope.enlist(root)).transaction().execute((db) => work(toHandle(db))),
+    enclose: (work) => root.transaction().execute((db) => work(toHandle(db))),
   };
 }
 
@@ -214,5 +244,6 @@ async function withSequelize(url: string, database: Name): Promise<Database> {
     afterCommit: async (scope, hook) => (await scope.enlist(sequelize)).afterCommit(hook),
     local: async (scope, work) =>
       sequelize.transaction({ transaction: await scope.enlist(sequelize) }, (local) => work(toHandle(local))),
+    enclose: (work) => sequelize.transaction((local) => work(toHandle(local))),
   };
 }

@@ -5,6 +5,7 @@
 
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { UsageError } from './errors.ts';
+import { withoutLocalTransactions } from './local-transactions.ts';
 import type { ScopeState } from './scope.ts';
 
 export type Ambient =
@@ -35,12 +36,22 @@ export const ambient = new AsyncLocalStorage<Ambient | undefined>();
 export async function outside<T>(work: () => T | PromiseLike<T>): Promise<T> {
   const scope = surroundingScope();
   // Some promises, such as Prisma's and Drizzle's, start only when they are awaited.
-  return ambient.run(scope && { kind: 'outside', scope }, async () => await work());
+  return await ambient.run(scope && { kind: 'outside', scope }, () =>
+    withoutLocalTransactions(async () => await work()),
+  );
 }
 
 /** For integrations: calls into a driver, so that its sockets, timers and queued callbacks inherit no scope. */
 export function withoutScope<T>(call: () => T): T {
   return ambient.run(undefined, call);
+}
+
+/** Returns a callback that runs in the calling code's scope, or in none. Other asynchronous contexts are not affected. */
+export function keepingScope<Args extends unknown[], T>(
+  callback: (...args: Args) => T,
+): (...args: Args) => T {
+  const context = ambient.getStore();
+  return (...args) => ambient.run(context, callback, ...args);
 }
 
 /** Returns the scope in which the calling code started, whether or not it runs `outside`. */

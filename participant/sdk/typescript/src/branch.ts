@@ -1,6 +1,5 @@
 /** A scope's local transaction on one pool, and the savepoints within it. */
 
-import { AsyncLocalStorage } from 'node:async_hooks';
 import { ambient, withoutScope } from './ambient.ts';
 import {
   type Branch,
@@ -11,21 +10,15 @@ import {
 } from './database.ts';
 import { DeadlineExceededError, UsageError } from './errors.ts';
 import { PoolWait } from './pool-wait.ts';
+import { innermostSavepoint, ownSavepoints, Savepoint, unlessRolledBack } from './savepoints.ts';
 import type { ScopeState } from './scope.ts';
 import { ScriptRunner } from './scripts.ts';
+import { findTransactionControl, mayWrite } from './sql.ts';
 import { standIn } from './stand-in.ts';
 
 interface HeldConnection {
   readonly connection: BranchConnection<object>;
   readonly runner: ScriptRunner;
-}
-
-interface Savepoint {
-  readonly branch: BranchState;
-  readonly name: string;
-  state: 'open' | 'committed' | 'rolled back';
-  /** Whether other code has sent a statement since, which a rollback would undo too. */
-  isShared: boolean;
 }
 
 export type HookEvent = 'commit' | 'rollback';
@@ -37,9 +30,6 @@ interface Hook {
   readonly run: () => unknown;
 }
 
-/** The savepoints whose work the calling code is part of. */
-const ownSavepoints = new AsyncLocalStorage<readonly Savepoint[]>();
-
 /**
  * For a library that combines the statements of several callers. It may combine only those of callers with the same key,
  * and must send them in the asynchronous context of one of those. Otherwise the guards would check the wrong caller.
@@ -47,14 +37,7 @@ const ownSavepoints = new AsyncLocalStorage<readonly Savepoint[]>();
 export function batchKey(): string {
   const context = ambient.getStore();
   const owner = context?.kind === 'request' ? context : context?.scope;
-  const savepoint = ownSavepoints.getStore()?.at(-1);
-  return [context?.kind, idOf(owner), idOf(savepoint)].join();
-}
-
-/** Returns a hook that does nothing if one of the calling code's savepoints has rolled back by then. */
-export function unlessRolledBack(hook: () => unknown): () => unknown {
-  const savepoints = ownSavepoints.getStore() ?? [];
-  return () => (savepoints.some(({ state }) => state === 'rolled back') ? undefined : hook());
+  return [context?.kind, idOf(owner), idOf(innermostSavepoint())].join();
 }
 
 const ids = new WeakMap<object, number>();
@@ -72,6 +55,8 @@ export class BranchState implements Branch {
   /** Replaces the `end` script. */
   endScript: string[] | undefined;
   receipt: string | undefined;
+  /** Whether the application has started a statement, which may have taken a snapshot. */
+  hasStatements = false;
   /** Why the branch could not begin, and how much time it had if it got a slot. */
   beginFailure: { error: unknown; timeoutMs?: number } | undefined;
   readonly #scope: ScopeState;
@@ -182,6 +167,8 @@ export class BranchState implements Branch {
           'use `txn.savepoint` for a local transaction, or `outside` to commit alone',
       );
     }
+    this.hasStatements = true;
+    this.#recordWrite(sql);
     this.#runningCount++;
     standIn()?.onBranchActivity(this);
     try {
@@ -204,12 +191,12 @@ export class BranchState implements Branch {
     return this.#scope.track(async () => {
       this.#admitStatement();
       const name = `synod_local_${++this.#savepointCount}`;
-      const savepoint: Savepoint = { branch: this, name, state: 'open', isShared: false };
+      const savepoint = new Savepoint(this.#scope, this, name);
+      this.#scope.savepoints.add(savepoint);
       this.#savepoints.push(savepoint);
       try {
         await this.#execute(`SAVEPOINT ${name}`);
-        const own = [...(ownSavepoints.getStore() ?? []), savepoint];
-        const value = await ownSavepoints.run(own, async () => await work());
+        const value = await savepoint.enter(work);
         savepoint.state = 'committed';
         return value;
       } catch (error) {
@@ -227,7 +214,8 @@ export class BranchState implements Branch {
   }
 
   afterCommit(hook: () => unknown): void {
-    this.#addHook('commit', hook);
+    // The savepoint may be on another database.
+    this.#addHook('commit', unlessRolledBack(this.#scope, hook));
   }
 
   afterRollback(hook: () => unknown): void {
@@ -265,7 +253,7 @@ export class BranchState implements Branch {
 
   #addHook(after: HookEvent, run: () => unknown): void {
     this.#scope.checkOpen();
-    const savepoints = (ownSavepoints.getStore() ?? []).filter(({ branch }) => branch === this);
+    const savepoints = ownSavepoints(this.#scope).filter(({ branch }) => branch === this);
     const isUndone = savepoints.some(({ state }) => state === 'rolled back');
     if (!isUndone) this.#hooks.add({ after, savepoints, run });
   }
@@ -279,13 +267,20 @@ export class BranchState implements Branch {
         "an enlisted handle was used in `outside` or a step's try, which commit alone; use the pool there",
       );
     }
-    const own = ownSavepoints.getStore() ?? [];
+    const own = ownSavepoints(this.#scope);
     if (own.some(({ branch, state }) => branch === this && state === 'rolled back')) {
       this.reject(
         'a statement was sent after its local transaction had rolled back; await all of its promises',
       );
     }
     for (const savepoint of this.#savepoints) savepoint.isShared ||= !own.includes(savepoint);
+  }
+
+  /** Records a write that the rollback of a savepoint on another database could not undo. */
+  #recordWrite(sql: string): void {
+    const own = ownSavepoints(this.#scope);
+    const isInOtherDatabase = own.some(({ branch }) => branch !== this);
+    if (isInOtherDatabase && mayWrite(this.#pool.driver.engine, sql)) own.at(-1)?.writtenBranches.add(this);
   }
 
   async #rollBackTo(savepoint: Savepoint, cause: unknown): Promise<void> {
@@ -335,26 +330,4 @@ export class BranchState implements Branch {
 function cancelSql(engine: Engine, connectionId: number): string {
   if (engine === 'mysql') return `KILL QUERY ${connectionId}`;
   return `SELECT pg_cancel_backend(${connectionId}) WHERE pg_backend_pid() = ANY (pg_blocking_pids(${connectionId}))`;
-}
-
-const quotedOrComment = {
-  postgres:
-    /\be'[^'\\]*(?:(?:\\.|'')[^'\\]*)*'|'[^']*'|"[^"]*"|(\$(?:[a-z_]\w*)?\$).*?\1|--[^\n]*|\/\*.*?\*\//gis,
-  mysql: /'[^'\\]*(?:\\.[^'\\]*)*'|"[^"\\]*(?:\\.[^"\\]*)*"|`[^`]*`|(?:--\s|#)[^\n]*|\/\*.*?\*\//gs,
-};
-
-const transactionControl = {
-  postgres:
-    /(?:^|;)\s*(begin|(?:start|prepare)\s+transaction|commit|end|rollback|abort|savepoint|release)\b/i,
-  // With other words after it, BEGIN starts a compound statement.
-  mysql: /(?:^|;)\s*(begin(?=\s*(?:work|;|$))|start\s+transaction|commit|rollback|savepoint|release|xa)\b/i,
-};
-
-/**
- * Returns the first command in `sql` that begins or ends a transaction or a savepoint. Such SQL does not show which code
- * the following statements belong to, so a rollback could undo the writes of a concurrent promise.
- */
-function findTransactionControl(engine: Engine, sql: string): string | undefined {
-  const dialect = engine === 'sqlite' ? 'postgres' : engine;
-  return transactionControl[dialect].exec(sql.replace(quotedOrComment[dialect], ' '))?.[1]?.toUpperCase();
 }

@@ -1,6 +1,7 @@
 import { Agent, type AgentOptions } from './agent.ts';
 import { ambient, findMisuse, outside } from './ambient.ts';
-import { checkNoLocalTransaction, type DatabaseOptions } from './database.ts';
+import type { DatabaseOptions } from './database.ts';
+import { guardInstalledDrivers } from './driver-guards.ts';
 import { chooseError, describe, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
 import { addClient, closeHints } from './hints.ts';
 import { waitForHooks } from './hooks.ts';
@@ -13,6 +14,9 @@ import {
   wholeMs,
 } from './initiator.ts';
 import { type Json, toJson } from './json.ts';
+import { checkNoLocalTransaction } from './local-transactions.ts';
+import { setDefaultLog } from './public-errors.ts';
+import { ownSavepoints } from './savepoints.ts';
 import { type Opening, Scope, ScopeState, stateOf } from './scope.ts';
 import { type CallHandler, type CallResult, type IncomingCall, serve } from './server.ts';
 import type { Transaction } from './transaction.ts';
@@ -71,6 +75,8 @@ export class Synod {
   constructor(options: SynodOptions = {}) {
     this.#agent = new Agent(options);
     addClient(this.#agent);
+    guardInstalledDrivers();
+    if (options.onError) setDefaultLog(this.#agent.onError);
     internals.set(this, { agent: this.#agent, subscriptions: this.#subscriptions });
   }
 
@@ -240,6 +246,7 @@ async function runTry<Input, Output>(
   const request = { op: 'try', database: definition.database, step: name, input: toJson(input) };
   scope.ranStep = true;
   const { id, key } = await scope.request<{ id: string; key: string }>(request);
+  ownSavepoints(scope).at(-1)?.steps.push(id);
   let output: Output;
   let stored: string | undefined;
   try {

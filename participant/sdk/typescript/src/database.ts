@@ -134,34 +134,6 @@ export function registerLibrary<Library extends object, PoolHandle, Handle exten
   return library as Library & Enlistable<Handle>;
 }
 
-/** The libraries that know their current transaction. An application with one per tenant must be able to drop them. */
-const checkedLibraries = new Set<WeakRef<object>>();
-const transactionChecks = new WeakMap<object, () => boolean>();
-
-/**
- * For a library that knows whether the calling code is in one of its local transactions. No scope can then open there,
- * because its calls would stay committed after that transaction's rollback.
- */
-export function registerTransactionCheck(library: object, isInTransaction: () => boolean): void {
-  checkedLibraries.add(new WeakRef(library));
-  transactionChecks.set(library, isInTransaction);
-}
-
-export function checkNoLocalTransaction(): void {
-  for (const reference of checkedLibraries) {
-    const library = reference.deref();
-    if (!library) {
-      checkedLibraries.delete(reference);
-    } else if (transactionChecks.get(library)?.()) {
-      throw new UsageError(
-        `a Synod transaction or handler was started inside a local transaction of a ${nameOf(library)}, whose rollback ` +
-          'could not undo it; remove that local transaction, and enlist the database instead; see ' +
-          'https://synod.example/blob/main/coordinator/docs/develop/typescript/mistakes.md#beginning-a-transaction-inside-a-local-one',
-      );
-    }
-  }
-}
-
 function addRegistration(target: object, registration: Registration): void {
   if (registrations.has(target)) {
     throw new UsageError(`this ${nameOf(target)} is registered already; register it once, at startup`);

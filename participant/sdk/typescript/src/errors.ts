@@ -176,6 +176,9 @@ const outageMessages =
   /^(Connection terminated|Client has encountered a connection error|Can't add new command|timeout exceeded when trying|stream has been aborted)/;
 const outageNames = /^SequelizeConnection(AcquireTimeout|TimedOut)Error$/;
 
+/** HTTP clients quote a request's URL, whose path and query may hold personal data. A link to the manual is kept. */
+const urlPath = /(https?:\/\/[^\s/"]+)\/(?![^\s"]*\.md\b)[^\s"]+/g;
+
 /** The fields of drivers' errors that matter here. */
 interface DriverError {
   name?: string;
@@ -189,11 +192,16 @@ interface DriverError {
   meta?: { driverAdapterError?: DriverError };
   driverError?: DriverError;
   original?: DriverError;
+  errors?: DriverError[];
+  table?: unknown;
+  /** Prisma reports an object. */
+  constraint?: string | { index?: string };
 }
 
 /** Returns the error that Prisma, TypeORM, Sequelize or other code has wrapped. */
 function causeOf(error: DriverError): DriverError | undefined {
-  return error.meta?.driverAdapterError ?? error.driverError ?? error.original ?? error.cause;
+  const wrapped = error.meta?.driverAdapterError ?? error.driverError ?? error.original ?? error.cause;
+  return wrapped ?? (error.name === 'AggregateError' ? error.errors?.[0] : undefined);
 }
 
 /** Returns mysql2's error number, or the SQLSTATE as pg or Prisma reports it. */
@@ -202,13 +210,21 @@ function databaseCode(error: DriverError): unknown {
   return error.severity ? (error.code ?? error.originalCode) : error.originalCode;
 }
 
+/** Returns the table and the constraint of a database's error. mysql2 reports neither. */
+function namesIn({ table, constraint }: DriverError): { table?: string; constraint?: string } {
+  return {
+    table: typeof table === 'string' ? table : undefined,
+    constraint: typeof constraint === 'string' ? constraint : constraint?.index,
+  };
+}
+
 /** Returns an error as the agent takes it. The agent classifies a database's codes. */
 export function describe(error: unknown) {
   // The other lines hold SQL parameters or source code, which operators must not see.
   const lines = (error instanceof SynodError ? error.message : String(error)).trim().split('\n');
   const summary = lines.at(lines[0]?.startsWith('PrismaClientKnownRequestError') ? -1 : 0) ?? '';
   const described = {
-    message: summary.slice(0, 500).toWellFormed(),
+    message: summary.replace(urlPath, '$1/...').slice(0, 500).toWellFormed(),
     permanent: error instanceof PermanentError,
   };
   let retryable = false;
@@ -220,7 +236,7 @@ export function describe(error: unknown) {
     }
     if (cause instanceof SynodError) return { ...described, retryable: cause instanceof RetryableError };
     const code = databaseCode(cause);
-    if (code) return { ...described, retryable, code: String(code) };
+    if (code) return { ...described, retryable, code: String(code), ...namesIn(cause) };
     retryable ||= outageCodes.test(String(cause.code)) || outageMessages.test(String(cause.message));
     retryable ||= outageNames.test(String(cause.name));
     unsent ||= cause.code === 'ECONNREFUSED';

@@ -1,9 +1,11 @@
 /** The integration for Fastify. */
 
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify';
-import { serveHttp } from './http.ts';
+import { carriesTransaction, serveHttp } from './http.ts';
 import {
+  concealError,
   contextHeader,
+  findSynodError,
   inheritStatus,
   type JoinOptions,
   type Synod,
@@ -16,6 +18,8 @@ import {
 const joins = Symbol('joins');
 const joiningHandlers = new WeakSet<object>();
 const transactions = new WeakMap<FastifyRequest, Transaction>();
+/** The errors whose messages must not reach these requests. */
+const internalErrors = new WeakMap<FastifyRequest, Error>();
 
 /**
  * Makes the application respond with 400 to a request that carries a transaction, unless its route joins. Call it with the
@@ -37,7 +41,15 @@ export function install(app: Pick<FastifyInstance, 'addHook' | 'version'>): void
     // An error that was sent, or that the serializer has thrown, must abort even if the error handler responds with 200.
     transactions.get(request)?.fail(error);
     transactions.get(request)?.setRollbackOnly();
+    if (findSynodError(error) && !carriesTransaction(request.raw)) internalErrors.set(request, error);
     inheritStatus(error);
+  });
+  // The hook above cannot replace the error, whose message Fastify's default error handler sends.
+  app.addHook('onSend', (request, _reply, payload, done) => {
+    const error = internalErrors.get(request);
+    const field = error && `"message":${JSON.stringify(error.message)}`;
+    if (!field || typeof payload !== 'string' || !payload.includes(field)) return done(null, payload);
+    done(null, payload.replace(field, `"message":"${concealError(error).message}"`));
   });
 }
 

@@ -2,6 +2,7 @@
 
 import type { Context, MiddlewareHandler } from 'hono';
 import {
+  concealError,
   contextHeader,
   expectJoin,
   findSynodError,
@@ -27,12 +28,13 @@ export function middleware(options: MiddlewareOptions = {}): MiddlewareHandler {
     const rejection = check(raw);
     if (rejection) return rejection;
     admitted.add(context);
-    await (raw.headers.has(contextHeader) ? expectJoin(`${method} ${path}`, next) : next());
+    const carriesTransaction = raw.headers.has(contextHeader);
+    await (carriesTransaction ? expectJoin(`${method} ${path}`, next) : next());
     const error = findSynodError(context.error);
     if (error && context.res.status === 500 && error.status !== 500) {
       // Hono copies the previous response's headers.
       for (const name of ['content-length', 'content-encoding']) context.header(name, undefined);
-      context.res = web.problemResponse(error);
+      context.res = web.problemResponse(carriesTransaction ? error : concealError(context.error));
     }
     return undefined;
   };
@@ -58,13 +60,10 @@ export function join<C extends Context>(
       throw error;
     };
     // Hono would ignore the returned response if the handler has set this property.
-    context.res = await web.serveRequest(
-      synod,
-      context.req.raw,
-      (txn) => handler(context, txn),
-      rethrow,
-      options,
-    );
+    context.res = await web.serveRequest(synod, context.req.raw, (txn) => handler(context, txn), rethrow, {
+      ...options,
+      route: `${context.req.method} ${handler.name || '(unlisted route)'}`,
+    });
     return context.res;
   };
 }

@@ -4,6 +4,7 @@ import { AsyncResource } from 'node:async_hooks';
 import { type IncomingMessage, type ServerResponse, STATUS_CODES } from 'node:http';
 import {
   AbortedError,
+  concealError,
   contextHeader,
   expectJoin,
   findSynodError,
@@ -19,26 +20,30 @@ import {
   unjoinedError,
 } from './index.ts';
 
-/** The requests that have passed the middleware. */
-const admitted = new WeakSet<IncomingMessage>();
+/** The requests that have passed the middleware, with their patterns in its list. */
+const admitted = new WeakMap<IncomingMessage, string | undefined>();
+
+/** The requests whose `contextHeader` has been removed. */
+const hiddenTransactions = new WeakSet<IncomingMessage>();
 
 /**
  * Returns the middleware for the whole application. Install it before the routes. It responds with 400 to a request that
  * carries a transaction, unless its route is listed.
  */
 export function middleware(options: MiddlewareOptions = {}) {
-  const isListed = joinMatcher(options);
+  const findPattern = joinMatcher(options);
   return (
     request: IncomingMessage & { originalUrl?: string },
     response: ServerResponse,
     next: () => void,
   ): void => {
-    admitted.add(request);
     addErrorHandler(Object(request).app);
     const route = `${request.method} ${pathOf(request)}`;
+    const pattern = findPattern(route);
+    admitted.set(request, pattern);
     if (request.headers[contextHeader] === undefined) {
       next();
-    } else if (isListed(route)) {
+    } else if (pattern) {
       expectJoin(route, () => {
         bindBodyEvents(request);
         next();
@@ -53,10 +58,16 @@ function pathOf(request: IncomingMessage & { originalUrl?: string }): string | u
   return (request.originalUrl ?? request.url ?? '').split('?')[0];
 }
 
-/** Returns the route's pattern if Express has recorded one, or else the request's path. */
-function patternOf(request: IncomingMessage): string | undefined {
-  const { baseUrl = '', route } = Object(request);
-  return typeof route?.path === 'string' ? baseUrl + route.path : pathOf(request);
+/** Express records a route's pattern relative to its router, and only the request's own path up to that router. */
+function routeOf(request: IncomingMessage, handlerName: string): string {
+  const path = Object(request).route?.path;
+  const name = typeof path === 'string' ? path : handlerName || '(unlisted route)';
+  return admitted.get(request) ?? `${request.method} ${name}`;
+}
+
+/** For a framework's integration: whether the request has come with a transaction, even if `serveHttp` has hidden that. */
+export function carriesTransaction(request: IncomingMessage): boolean {
+  return request.headers[contextHeader] !== undefined || hiddenTransactions.has(request);
 }
 
 const appsWithErrorHandler = new WeakSet<object>();
@@ -65,9 +76,10 @@ const appsWithErrorHandler = new WeakSet<object>();
 function addErrorHandler(app: { use?(handler: unknown): unknown } | undefined): void {
   if (!app?.use || appsWithErrorHandler.has(app)) return;
   appsWithErrorHandler.add(app);
-  app.use((error: unknown, _request: unknown, _response: unknown, next: (error: unknown) => void) =>
-    next(inheritStatus(error)),
-  );
+  app.use((error: unknown, request: IncomingMessage, _response: unknown, next: (error: unknown) => void) => {
+    const isInternal = findSynodError(error) && !carriesTransaction(request);
+    next(isInternal ? concealError(error) : inheritStatus(error));
+  });
 }
 
 /**
@@ -87,7 +99,11 @@ export function join<Req extends IncomingMessage, Res extends ServerResponse>(
         "a route joins, but the other routes are unprotected; install `middleware` of 'synod-sdk/http' before them",
       );
     }
-    await serveHttp(synod, request, response, (txn) => handler(request, response, txn), options);
+    const route = routeOf(request, handler.name);
+    await serveHttp(synod, request, response, (txn) => handler(request, response, txn), {
+      ...options,
+      route,
+    });
   };
   return (request, response, next) => {
     respond(request, response).catch((error) => {
@@ -116,12 +132,13 @@ export async function serveHttp(
     if (!response.writableFinished) caller.abort(new AbortedError('the caller disconnected'));
   });
   const call = {
-    route: `${request.method} ${patternOf(request)}`,
+    route: routeOf(request, handler.name),
     ...options,
     method: request.method ?? '',
     headers: { ...request.headers },
     signal: caller.signal,
   };
+  if (carriesTransaction(request)) hiddenTransactions.add(request);
   delete request.headers[contextHeader];
 
   const held = new HeldResponse(response);
@@ -138,7 +155,7 @@ export async function serveHttp(
       held.send();
       return undefined;
     case 'reject':
-      sendProblem(response, result.error);
+      writeProblem(response, result.error);
       // A handler that was aborted may still respond.
       replaceMethods(response, [...sending, ...changingHeaders], () => response);
       return result.error;
@@ -225,9 +242,16 @@ function throwHeadersSent(): never {
   throw Object.assign(error, { code: 'ERR_HTTP_HEADERS_SENT' });
 }
 
-/** Responds with the status and the message of one of Synod's errors, also if it is wrapped, or with 500 for any other. */
+/**
+ * Responds with the status of one of Synod's errors, also if it is wrapped, or with 500 for any other. Only a request with a
+ * transaction gets the message of Synod's error. Any other request gets a reference, which is logged with the error.
+ */
 export function sendProblem(response: ServerResponse, error: unknown): void {
-  const problem = findSynodError(error) ?? new SynodError('the handler failed');
+  const problem = carriesTransaction(response.req) ? findSynodError(error) : concealError(error);
+  writeProblem(response, problem ?? new SynodError('the handler failed'));
+}
+
+function writeProblem(response: ServerResponse, problem: SynodError): void {
   const { status } = problem;
   for (const name of response.getHeaderNames()) {
     if (/^(content-|etag$)/.test(name)) response.removeHeader(name);

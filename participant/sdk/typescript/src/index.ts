@@ -3,6 +3,7 @@
 export { outside } from './ambient.ts';
 export type { BarrierOptions, ConsumerOptions, Phase, Step, StepDefinition, SynodOptions } from './client.ts';
 export { Synod } from './client.ts';
+export { declareLocalDatabase } from './connections.ts';
 export type { DatabaseOptions, Enlistable } from './database.ts';
 export {
   AbortedError,
@@ -27,8 +28,12 @@ export type { Message, StepContext, Workers } from './workers.ts';
 
 export { withoutScope } from './ambient.ts';
 export { batchKey } from './branch.ts';
+export { claimConnection } from './connections.ts';
 export type { Branch, BranchConnection, Driver, Engine, Guard } from './database.ts';
-export { registerLibrary, registerPool, registerTransactionCheck, unsupportedError } from './database.ts';
+export { registerLibrary, registerPool, unsupportedError } from './database.ts';
+export { guardDriver } from './driver-guards.ts';
+export type { LocalTransaction } from './local-transactions.ts';
+export { inLocalTransaction, markLocalTransaction, registerTransactionCheck } from './local-transactions.ts';
 export { originalMethod } from './patching.ts';
 export { publishStatement, publishWith } from './publish.ts';
 export { isMock, isTestTransaction, reportStatement } from './stand-in.ts';
@@ -36,6 +41,8 @@ export { isMock, isTestTransaction, reportStatement } from './stand-in.ts';
 // For the integration of a server framework, with `Synod.serve`.
 
 export { findSynodError, inheritStatus } from './errors.ts';
+export { deferAfterCallbacks, nextRoute } from './next.ts';
+export { concealError } from './public-errors.ts';
 export type { CallHandler, CallResult, IncomingCall, MiddlewareOptions } from './server.ts';
 export { contextHeader, expectJoin, joinMatcher, problemDetail, unjoinedError } from './server.ts';
 

@@ -3,7 +3,6 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { type Agent, timeoutMs } from './agent.ts';
 import { findMisuse } from './ambient.ts';
-import { checkNoLocalTransaction } from './database.ts';
 import {
   afterStep,
   chooseError,
@@ -13,6 +12,7 @@ import {
   RetryableError,
   UsageError,
 } from './errors.ts';
+import { checkNoLocalTransaction } from './local-transactions.ts';
 import { type Ending, endGraceMs, type Opening, ScopeState } from './scope.ts';
 import { type Progress, Transaction } from './transaction.ts';
 
@@ -34,7 +34,7 @@ export interface TransactionOptions {
    * changes, and consumes nothing from outside, such as a stream or an iterator.
    */
   maxAttempts?: number;
-  /** Resolves as soon as the commit is decided, instead of waiting up to 1 s until its writes are readable. */
+  /** Resolves as soon as the commit is decided, instead of waiting up to 10 s until its writes are readable. */
   skipVisibilityWait?: boolean;
   /** Aborts the transaction. Once its commit has begun, the outcome is awaited and reported all the same. */
   signal?: AbortSignal;

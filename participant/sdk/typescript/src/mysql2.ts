@@ -7,10 +7,12 @@ import type { Connection, Pool, PoolConnection, TypeCast } from 'mysql2/promise'
 import {
   type Branch,
   type BranchConnection,
+  claimConnection,
   type DatabaseOptions,
   type Driver,
   type Enlistable,
   type Guard,
+  guardDriver,
   isMock,
   type OutgoingMessage,
   originalMethod,
@@ -39,6 +41,7 @@ export function register(pool: Pool, options: DatabaseOptions = {}): RegisteredP
   if (!('resetOnRelease' in pool.pool.config)) {
     throw new UsageError('this version of mysql2 is not supported; use mysql2 3.27 or later');
   }
+  guardDriver('mysql2', pool.pool);
   const driver: Driver<PoolConnection> = {
     engine: 'mysql',
     maxConnections: limit || Infinity,
@@ -145,6 +148,7 @@ function guardPool(pool: CorePool, guard: Guard): void {
 
 /** A connection that was taken before a scope began can still be used inside it. */
 function guardConnection(connection: CoreConnection, guard: Guard): void {
+  claimConnection(connection, 'pool');
   const guardMethod = (target: object, name: string) => {
     const unguarded = originalMethod(Object(target), name);
     Reflect.set(target, name, (...args: unknown[]) => {
@@ -195,6 +199,7 @@ export function openBranch(
   connection: Connection,
   release: (destroy: boolean) => void,
 ): BranchConnection<PoolConnection> {
+  const unclaim = claimConnection(Object(connection).connection, 'branch');
   // mysql2 never settles the statements of a connection that is destroyed, so their callers would wait forever.
   const pending = new Set<(reason: unknown) => void>();
   const untilClosed = <T>(statement: Promise<T>) =>
@@ -235,7 +240,10 @@ export function openBranch(
     allowsMultiStatements: (Object(connection.config).clientFlags & clientMultiStatements) !== 0,
     run,
     execute: run,
-    close: async () => release(false),
+    async close() {
+      unclaim();
+      release(false);
+    },
     destroy,
   };
 }

@@ -25,10 +25,12 @@ import {
   Reflector,
 } from '@nestjs/core';
 import { catchError, lastValueFrom, Observable } from 'rxjs';
-import { bindBodyEvents, sendProblem, serveHttp } from './http.ts';
+import { bindBodyEvents, carriesTransaction, sendProblem, serveHttp } from './http.ts';
 import {
+  concealError,
   contextHeader,
   expectJoin,
+  findSynodError,
   inheritStatus,
   type JoinOptions,
   Synod,
@@ -144,8 +146,8 @@ export const Txn: () => ParameterDecorator = createParamDecorator(
 
 class UnjoinedGuard implements CanActivate {
   canActivate(context: ExecutionContext): boolean {
-    const carriesTransaction = requestOf(context)?.headers?.[contextHeader] !== undefined;
-    if (!carriesTransaction || reflector.get(joinMetadata, context.getHandler())) return true;
+    const hasTransaction = requestOf(context)?.headers?.[contextHeader] !== undefined;
+    if (!hasTransaction || reflector.get(joinMetadata, context.getHandler())) return true;
     throw toHttpException(unjoinedError(routeName(context), 'add @Join() to it'));
   }
 }
@@ -159,6 +161,9 @@ class ErrorInterceptor implements NestInterceptor {
         // Another interceptor's error must abort even if a filter responds with 200.
         transactionOf(context)?.fail(error);
         transactionOf(context)?.setRollbackOnly();
+        const isPublic = !carriesTransaction(requestOf(context) as IncomingMessage);
+        const isInternal = (findSynodError(error)?.status ?? 400) !== 400;
+        if (isPublic && isInternal) throw toPublicError(error);
         // A wrapper keeps its class, by which the application's filters select it.
         if (!(error instanceof SynodError)) throw inheritStatus(error);
         // Nest does not log an `HttpException`.
@@ -180,7 +185,10 @@ class JoinInterceptor implements NestInterceptor {
     const request = requestOf(context) as IncomingMessage;
     const reply = context.switchToHttp().getResponse();
     const response = reply.raw ?? reply;
-    const options = reflector.get<JoinOptions>(joinMetadata, context.getHandler());
+    const options = {
+      ...reflector.get<JoinOptions>(joinMetadata, context.getHandler()),
+      route: patternOf(context),
+    };
 
     return new Observable((subscriber) => {
       if (reply.raw) {
@@ -253,10 +261,21 @@ function routeName(context: ExecutionContext): string {
   return `${context.getClass().name}.${context.getHandler().name}`;
 }
 
-function toHttpException(cause: SynodError): HttpException {
-  return new HttpException(
-    { statusCode: cause.status, message: cause.message, error: cause.name },
-    cause.status,
-    { cause },
-  );
+function patternOf(context: ExecutionContext): string {
+  const { method, route, routeOptions } = context.switchToHttp().getRequest();
+  const path = routeOptions?.url ?? route?.path;
+  return typeof path === 'string' ? `${method} ${path}` : routeName(context);
+}
+
+/** Converts one of Synod's errors, or its wrapper, for a request without a transaction. */
+function toPublicError(error: Error): unknown {
+  if (error instanceof SynodError) return toHttpException(error, concealError(error).message);
+  inheritStatus(error);
+  // Nest sends the message of any error that has a status, and a library's wrapper may quote its cause.
+  if (Object(error).statusCode) Reflect.set(error, 'message', concealError(error).message);
+  return error;
+}
+
+function toHttpException(cause: SynodError, message = cause.message): HttpException {
+  return new HttpException({ statusCode: cause.status, message, error: cause.name }, cause.status, { cause });
 }

@@ -5,10 +5,12 @@ import type { ClientBase, Pool, PoolClient, QueryResult } from 'pg';
 import {
   type Branch,
   type BranchConnection,
+  claimConnection,
   type DatabaseOptions,
   type Driver,
   type Enlistable,
   type Guard,
+  guardDriver,
   isMock,
   type OutgoingMessage,
   originalMethod,
@@ -36,6 +38,7 @@ export function register(pool: Pool, options: DatabaseOptions = {}): RegisteredP
     throw unsupportedError(pool, "pass each Pool of pg behind it to 'synod-sdk/pg'");
   }
   checkVersion(Client);
+  guardDriver('pg', pool);
   const driver: Driver<PoolClient> = {
     engine: 'postgres',
     maxConnections: pool.options.max,
@@ -138,6 +141,7 @@ function guardPool(pool: Pool, guard: Guard): void {
 
 /** A client that was taken before a scope began can still be used inside it. */
 function guardClient(client: PoolClient, guard: Guard): void {
+  claimConnection(client, 'pool');
   const unguarded = originalMethod(client, 'query');
   const query = (...args: unknown[]) => {
     try {
@@ -179,6 +183,7 @@ export function openBranch(
   // Without a listener, a lost connection would be an uncaught exception.
   const ignore = () => {};
   client.on('error', ignore);
+  const unclaim = claimConnection(client, 'branch');
   let previous: Promise<unknown> = Promise.resolve();
 
   /** Outside the transaction a statement would commit on its own, so each waits for the state after the last. */
@@ -222,6 +227,7 @@ export function openBranch(
         isClean = false;
       }
       isClean &&= client.getTransactionStatus() === 'I';
+      unclaim();
       release(!isClean);
       if (isClean) client.off('error', ignore);
     },

@@ -7,6 +7,7 @@ import {
   type Branch,
   batchKey,
   type Enlistable,
+  inLocalTransaction,
   isMock,
   type OutgoingMessage,
   type PublishManyOptions,
@@ -62,6 +63,7 @@ export async function register<Client extends object, Tx extends RawClient>(
   }
   separateBatches(prisma);
   await beginOn(prisma, pool, undefined, Promise.resolve());
+  markTransactionCallbacks(prisma);
   return registerLibrary(prisma, pool, async (client, branch) => {
     // A nested write has several statements, and the scope must not commit between them.
     const $allOperations = ({ args, query }: Operation) => branch.track(() => query(args));
@@ -90,6 +92,25 @@ export async function publishMany(
   options: PublishManyOptions = {},
 ): Promise<void> {
   await publishWith('postgres', tx, messages, options, (sql, values) => tx.$executeRawUnsafe(sql, ...values));
+}
+
+/** Marks the callback of each interactive transaction, so that no scope begins there. */
+function markTransactionCallbacks(prisma: object): void {
+  const begin = Object(prisma).$transaction;
+  // A client's extensions inherit this method.
+  function $transaction(this: unknown, work: unknown, options: unknown): unknown {
+    if (typeof work !== 'function') return begin.call(this, work, options);
+    const marked = async (tx: unknown) => {
+      let isOpen = true;
+      try {
+        return await inLocalTransaction({ library: 'Prisma', isOpen: () => isOpen }, () => work(tx));
+      } finally {
+        isOpen = false;
+      }
+    };
+    return begin.call(this, marked, options);
+  }
+  Object.assign(prisma, { $transaction });
 }
 
 /** A client shares its options with its extensions, each of which may be registered. */

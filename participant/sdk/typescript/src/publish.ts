@@ -7,6 +7,12 @@ import { sendHint } from './hints.ts';
 import { enlistedHandles } from './scope.ts';
 import { isMock, standIn } from './stand-in.ts';
 
+/**
+ * The placeholder for a text in base64. Libraries for MySQL paste values into the SQL, and some escape them with backslashes
+ * even under `NO_BACKSLASH_ESCAPES`. Base64 needs no escaping, and they write bytes in hexadecimal.
+ */
+const mysqlText = 'CONVERT(FROM_BASE64(?) USING utf8mb4)';
+
 export interface PublishManyOptions {
   /** The PostgreSQL schema of Synod's tables, if it is not `synod`. */
   schema?: string;
@@ -87,12 +93,14 @@ function statementFor(
 function singleStatement(engine: Engine, schema: string, message: OutgoingMessage) {
   const { topic, body, headers } = encodeMessage(message);
   const due = message.deliverAt?.toISOString() ?? null;
-  const values = [topic, body, message.key ?? null, JSON.stringify(headers)];
+  const key = message.key ?? null;
   if (engine === 'mysql') {
-    return { sql: 'CALL synod_publish(?, ?, ?, ?, ?)', values: [...values, due?.slice(0, -1) ?? null] };
+    const sql = `CALL synod_publish(${mysqlText}, ?, ${mysqlText}, ${mysqlText}, ?)`;
+    const texts = [key === null ? null : toBase64(String(key)), toBase64(JSON.stringify(headers))];
+    return { sql, values: [toBase64(topic), body, ...texts, due?.slice(0, -1) ?? null] };
   }
   const sql = `SELECT ${schema}.publish($1::text, $2::bytea, $3::text, $4::text::jsonb, $5::text::timestamptz)::text`;
-  return { sql, values: [...values, due] };
+  return { sql, values: [topic, body, key, JSON.stringify(headers), due] };
 }
 
 function arrayStatement(engine: Engine, schema: string, messages: readonly OutgoingMessage[]) {
@@ -106,7 +114,11 @@ function arrayStatement(engine: Engine, schema: string, messages: readonly Outgo
       deliver_at: message.deliverAt?.toISOString().replace('T', ' ').replace('Z', '000'),
     };
   });
-  const sql =
-    engine === 'mysql' ? 'CALL synod_publish_many(?)' : `SELECT ${schema}.publish_many($1::text::jsonb)`;
-  return { sql, values: [JSON.stringify(elements)] };
+  const json = JSON.stringify(elements);
+  if (engine === 'mysql') return { sql: `CALL synod_publish_many(${mysqlText})`, values: [toBase64(json)] };
+  return { sql: `SELECT ${schema}.publish_many($1::text::jsonb)`, values: [json] };
+}
+
+function toBase64(text: string): string {
+  return Buffer.from(text).toString('base64');
 }

@@ -4,14 +4,21 @@ import { setMaxListeners } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { type Agent, type Channel, type Request, timeoutMs } from './agent.ts';
 import { ambient, surroundingScope, withoutScope } from './ambient.ts';
-import { BranchState, type HookEvent, unlessRolledBack } from './branch.ts';
+import { BranchState, type HookEvent } from './branch.ts';
 import { type Enlistable, type RegisteredPool, registrationOf } from './database.ts';
 import { AbortedError, DeadlineExceededError, describe, inDoubtFromReply, UsageError } from './errors.ts';
 import { admitHooks } from './hooks.ts';
+import {
+  findUndone,
+  ownSavepoints,
+  type Savepoint,
+  unlessRolledBack,
+  withoutSavepoints,
+} from './savepoints.ts';
 import type { Scripts } from './scripts.ts';
 
-/** After the deadline, the agent may still wait 15 s for an outcome. */
-export const endGraceMs = 20_000;
+/** After the deadline, the agent may still wait 15 s for an outcome, and then 10 s until the commit is visible. */
+export const endGraceMs = 30_000;
 
 /** A rollback waits for a running statement. After this long, the agent terminates the connection instead. */
 const rollbackWaitMs = 500;
@@ -91,12 +98,13 @@ export class Scope {
   afterCommit(hook: () => unknown): void {
     const state = stateOf(this);
     state.checkOpen();
-    state.afterCommitHooks.push(unlessRolledBack(hook));
+    state.afterCommitHooks.push(unlessRolledBack(state, hook));
   }
 
   /**
    * Runs a local transaction on one database. If `work` throws, its writes there are undone, and the scope can continue.
-   * If other code has used the handle in the meantime, the scope fails instead.
+   * The scope fails instead if other code has used the handle in the meantime, or if `work` has run a step, has written to
+   * another database, or has made a writing call that is not discarded.
    */
   savepoint<Handle, T>(target: Enlistable<Handle>, work: (handle: Handle) => T | PromiseLike<T>): Promise<T> {
     const state = stateOf(this);
@@ -134,7 +142,11 @@ export class ScopeState {
   readonly beforeCommitHooks: (() => unknown)[] = [];
   /** Those of a library belong to its branch. */
   readonly afterCommitHooks: (() => unknown)[] = [];
+  /** All that the scope has opened, on any database. */
+  readonly savepoints = new Set<Savepoint>();
   #hookFailureCount = 0;
+  /** The number of the application's callbacks that have not settled. */
+  #enteredCount = 0;
   #hasWorkSucceeded = false;
   #offers: Record<string, Scripts | null>;
   /** The databases in which a branch would overlap with an earlier one. */
@@ -178,6 +190,11 @@ export class ScopeState {
 
   get isOpen(): boolean {
     return !this.hasEnded && !this.#failure;
+  }
+
+  /** Whether the application's work is running. It can continue after the deadline. */
+  get isWorking(): boolean {
+    return !this.hasEnded || this.#enteredCount > 0;
   }
 
   /** Whether the scope's transaction may hold a lock or a slot. */
@@ -243,15 +260,23 @@ export class ScopeState {
     }
   }
 
-  beginCall(method: string, url: string): Promise<{ call: string; headers: Record<string, string> }> {
+  async beginCall(method: string, url: string): Promise<{ call: string; headers: Record<string, string> }> {
     // The agent must check each later branch against those of this call.
     this.#offers = {};
-    return this.request({
+    const reply = await this.request<{ call: string; headers: Record<string, string> }>({
       op: 'call',
       method,
       target: `${method} ${url}`,
       branches: this.#describeBranches(),
     });
+    ownSavepoints(this).at(-1)?.calls.push(reply.call);
+    return reply;
+  }
+
+  /** Waits for a lock, and returns its fencing token. The agent rejects the lock if a branch's snapshot may be older. */
+  async lock(name: string): Promise<string> {
+    const request = { op: 'lock', name, branches: this.#describeBranches({ isForLock: true }) };
+    return (await this.request<{ token: string }>(request)).token;
   }
 
   async setKey(key: string): Promise<void> {
@@ -295,7 +320,7 @@ export class ScopeState {
     const { pool, open } = registrationOf(target);
     const { branch, handle: driverHandle } = this.#branches.get(pool) ?? this.#beginBranch(pool);
     const handle = withoutScope(async () => {
-      const opened = await open(await driverHandle, branch);
+      const opened = await withoutSavepoints(async () => open(await driverHandle, branch));
       // A mock is its own handle, in all scopes.
       if (opened !== target) enlistedHandles.set(opened, branch);
       return opened;
@@ -361,6 +386,7 @@ export class ScopeState {
       op: 'end',
       error: failure && this.#describe(failure.error),
       branches: reportsBranches ? this.#describeBranches() : undefined,
+      undone: this.kind === 'initiator' || this.kind === 'callee' ? findUndone(this.savepoints) : undefined,
       hooks: !failure && this.#waitsForCommit ? true : undefined,
       next: asksForJob || undefined,
     };
@@ -428,13 +454,13 @@ export class ScopeState {
   }
 
   /** Lists each branch whose scripts were taken, even if they have failed. */
-  #describeBranches() {
-    const receipts = new Map(this.#eachBranch(({ database, receipt }) => [database, receipt] as const));
+  #describeBranches({ isForLock } = { isForLock: false }) {
+    const branches = new Map(this.#eachBranch((branch) => [branch.database, branch] as const));
     return Object.fromEntries(
-      [...this.#startTimes].map(([database, start_us]) => [
-        database,
-        { start_us, receipt: receipts.get(database) },
-      ]),
+      [...this.#startTimes].map(([database, start_us]) => {
+        const { receipt, hasStatements = false } = branches.get(database) ?? {};
+        return [database, isForLock ? { start_us, has_statements: hasStatements } : { start_us, receipt }];
+      }),
     );
   }
 
@@ -457,7 +483,14 @@ export class ScopeState {
 
   #enter<T>(work: () => T | PromiseLike<T>): Promise<T> {
     // Some promises, such as Prisma's and Drizzle's, start only when they are awaited.
-    return ambient.run({ kind: 'scope', scope: this }, async () => await work());
+    return ambient.run({ kind: 'scope', scope: this }, async () => {
+      this.#enteredCount++;
+      try {
+        return await work();
+      } finally {
+        this.#enteredCount--;
+      }
+    });
   }
 
   #abort(reason: unknown): void {

@@ -12,8 +12,11 @@ import {
   type Engine,
   type Enlistable,
   type Guard,
+  inLocalTransaction,
   isMock,
   isTestTransaction,
+  type LocalTransaction,
+  markLocalTransaction,
   type OutgoingMessage,
   originalMethod,
   type PublishManyOptions,
@@ -74,6 +77,7 @@ export function register<Instance extends Sequelize>(
       guardInstance(sequelize, guard);
       useSavepoints(sequelize);
       disableRetries(sequelize);
+      markTransactionUsers(sequelize);
       registerTransactionCheck(sequelize, () => isInLocalTransaction(sequelize));
     },
     connect: (branch) => connect(sequelize, branch),
@@ -120,6 +124,41 @@ function isInLocalTransaction(sequelize: Sequelize): boolean {
   const current = Object(sequelize.constructor)._cls?.get('transaction');
   const isOpen = current?.sequelize === sequelize && !current.finished;
   return isOpen && !branches.has(current) && !isTestTransaction(current);
+}
+
+/** Marks the code that uses a local transaction, so that no scope begins there. */
+function markTransactionUsers(sequelize: Sequelize): void {
+  const marks = new WeakMap<Transaction, LocalTransaction>();
+  const markOf = (transaction: Transaction): LocalTransaction => {
+    const isOpen = () =>
+      !Object(transaction).finished && !branches.has(transaction) && !isTestTransaction(transaction);
+    const mark = marks.get(transaction) ?? { library: 'Sequelize', isOpen };
+    marks.set(transaction, mark);
+    return mark;
+  };
+
+  const begin = originalMethod(sequelize, 'transaction');
+  const transaction = async (...args: unknown[]) => {
+    const work = args.find((one) => typeof one === 'function');
+    if (work) {
+      const marked = (begun: Transaction) => inLocalTransaction(markOf(begun), () => work(begun));
+      return Reflect.apply(begin, sequelize, args.with(args.indexOf(work), marked));
+    }
+    const begun: Transaction = await Reflect.apply(begin, sequelize, args);
+    if (branches.has(begun)) return begun;
+    // A model's methods run no hook in their caller's context, but they read this property when they copy their options.
+    const get = () => void markLocalTransaction(markOf(begun));
+    return Object.defineProperty(begun, Symbol.toStringTag, { get, set() {}, configurable: true });
+  };
+
+  const send = originalMethod(sequelize, 'query');
+  const query = (sql: string, options?: QueryOptions) => {
+    const used = options?.transaction;
+    if (used && Object(used).sequelize === sequelize && !branches.has(used))
+      markLocalTransaction(markOf(used));
+    return send(sql, options);
+  };
+  Object.assign(sequelize, { transaction, query });
 }
 
 function guardInstance(sequelize: Sequelize, guard: Guard): void {

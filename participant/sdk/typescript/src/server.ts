@@ -3,7 +3,6 @@
 import { STATUS_CODES } from 'node:http';
 import { type Agent, timeoutMs } from './agent.ts';
 import { ambient, withoutScope } from './ambient.ts';
-import { checkNoLocalTransaction } from './database.ts';
 import {
   afterStep,
   type Failure,
@@ -17,6 +16,8 @@ import {
 } from './errors.ts';
 import { settleHooks } from './hooks.ts';
 import { commit, outageLimitMs, repeat } from './initiator.ts';
+import { checkNoLocalTransaction } from './local-transactions.ts';
+import { concealError } from './public-errors.ts';
 import { type Ending, type Opening, ScopeState, type Thrown } from './scope.ts';
 import { standIn } from './stand-in.ts';
 import { type Progress, Transaction } from './transaction.ts';
@@ -39,7 +40,7 @@ export interface JoinOptions {
 /** A request to a route that joins. */
 export interface IncomingCall extends JoinOptions {
   readonly method: string;
-  /** Names the route in error messages, such as `POST /stock/:sku`. It must have no query string. */
+  /** Names the route in timelines, such as `POST /stock/:sku`. It is a pattern or a name, and never the request's own path. */
   readonly route?: string;
   /** By their lowercase names. */
   readonly headers: Readonly<Record<string, string | string[] | undefined>>;
@@ -67,10 +68,10 @@ export interface MiddlewareOptions {
   joins?: readonly string[];
 }
 
-/** Returns a function that tells whether a route, such as `POST /reservations/bolt`, is listed. */
-export function joinMatcher({ joins = [] }: MiddlewareOptions): (route: string) => boolean {
+/** Returns a function that finds the listed pattern for a request, such as `POST /reservations/bolt`, if there is one. */
+export function joinMatcher({ joins = [] }: MiddlewareOptions): (route: string) => string | undefined {
   const matchers = joins.map(routeMatcher);
-  return (route) => matchers.some((matches) => matches(route));
+  return (route) => joins[matchers.findIndex((matches) => matches(route))];
 }
 
 /** Returns the body of a response with the type `application/problem+json` (RFC 9457). */
@@ -101,14 +102,19 @@ export async function serve(agent: Agent, call: IncomingCall, handler: CallHandl
   if (context?.kind === 'request') context.hasJoined = true;
   const progress: Progress = { gtid: '' };
   let scope: ScopeState | undefined;
+  const isPublic = call.headers[contextHeader] === undefined;
+  const reportable = (error: SynodError) => (isPublic ? concealError(error, agent.onError) : error);
   try {
     scope = await openScope(agent, call);
     progress.gtid = scope.gtid;
-    return await runRoute(scope, progress, handler, call);
+    const result = await runRoute(scope, progress, handler, call);
+    return result.action === 'reject' ? { ...result, error: reportable(result.error) } : result;
   } catch (error) {
     if (!(error instanceof SynodError)) throw error;
     if (scope?.ranStep) afterStep(error);
-    return { action: 'reject', error, headers: {} };
+    // The status 400 tells a caller that it has forgotten its transaction, and reveals nothing else.
+    const lacksTransaction = !scope && error.status === 400;
+    return { action: 'reject', error: lacksTransaction ? error : reportable(error), headers: {} };
   } finally {
     if (scope?.kind === 'initiator') progress.outcome ??= 'aborted';
   }

@@ -5,6 +5,7 @@ import { type Agent, Channel, type Request } from './agent.ts';
 import type { Phase } from './client.ts';
 import { AgentLostError, describe, type Failure } from './errors.ts';
 import { votesHeader } from './fetch.ts';
+import type { Undone } from './savepoints.ts';
 import type { Opening } from './scope.ts';
 
 // These are the defaults and limits of the real agent.
@@ -43,6 +44,7 @@ interface Fields {
   name: string;
   output?: string;
   error?: ReportedError;
+  undone?: Undone;
 }
 
 interface ReportedError {
@@ -247,7 +249,14 @@ export class MemoryChannel extends Channel {
     return { outcome: this.#memory.committed.has(gtid) ? 'committed' : 'aborted' };
   }
 
-  async #onEnd({ error }: Fields): Promise<object> {
+  async #onEnd({ error, undone }: Fields): Promise<object> {
+    // Only a real agent knows whether a call has written.
+    if (!error && undone && undone.steps.length + undone.databases.length > 0) {
+      const message =
+        'a savepoint was rolled back, but its step or its write to another database would commit; ' +
+        'move that out of the savepoint, or let the error abort the transaction';
+      this.#failures.set('savepoint', failure(message));
+    }
     for (const call of this.#callTargets.keys()) this.#memory.runningCalls.delete(call);
     let [reply] = [...this.#failures.values(), ...(error ? [failureFor(error, 'the work failed')] : [])];
     let commits = !reply;

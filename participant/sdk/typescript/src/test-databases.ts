@@ -157,7 +157,9 @@ export class TestStandIn implements StandIn {
   }
 
   isRedirected(transaction: object): boolean {
-    return [...this.#redirects.values()].includes(transaction) && !nestedCounts.get(transaction);
+    // Sequelize and mysql2 wrap the driver's connection.
+    const isPassed = (passed: object) => passed === transaction || Object(passed).connection === transaction;
+    return [...this.#redirects.values()].some(isPassed) && !nestedCounts.get(transaction);
   }
 
   poolForMock(target: unknown): RegisteredPool | undefined {

@@ -127,11 +127,13 @@ export class Transaction extends Scope {
     await Promise.all(ids.splice(0).map((call) => stateOf(this).request({ op: 'discard', call })));
   }
 
-  /** Waits for a lock, and returns its fencing token. The transaction commits only while it is held. */
+  /**
+   * Waits for a lock, and returns its fencing token. The transaction commits only while it is held. Take it before `enlist`:
+   * above `READ COMMITTED`, it fails once a branch may have a snapshot, which would hide the previous holder's writes.
+   */
   async lock(name: string): Promise<bigint> {
     const state = stateOf(this);
-    const { token } = await state.track(() => state.request<{ token: string }>({ op: 'lock', name }));
-    return BigInt(token);
+    return BigInt(await state.track(() => state.lock(name)));
   }
 
   #remember(result: unknown, call: string): void {

@@ -17,6 +17,7 @@ import {
   type Enlistable,
   isMock,
   isTestTransaction,
+  markLocalTransaction,
   type OutgoingMessage,
   originalMethod,
   type PublishManyOptions,
@@ -76,6 +77,7 @@ export function register(dataSource: DataSource, options: DatabaseOptions = {}):
   bypassCache(dataSource);
   // With typeorm-transactional, `manager` is that of the current transaction.
   registerTransactionCheck(dataSource, () => isInLocalTransaction(dataSource.manager));
+  markRunnerUsers(dataSource);
   dataSource.subscribers.push(entityRestorer);
   dataSource.initialize = async () => {
     throw new UsageError(
@@ -150,6 +152,33 @@ function isInLocalTransaction({ queryRunner }: EntityManager): boolean {
   return (
     queryRunner?.isTransactionActive === true && !branches.has(queryRunner) && !isTestTransaction(queryRunner)
   );
+}
+
+/** Marks the code that uses a runner's local transaction. `transaction` reads `manager` just before it calls its callback. */
+function markRunnerUsers(dataSource: DataSource): void {
+  // On SQLite, all requests share one runner.
+  if (engineOf(dataSource) === 'sqlite') return;
+  const createQueryRunner = originalMethod(dataSource, 'createQueryRunner');
+  dataSource.createQueryRunner = (mode) => {
+    const runner = createQueryRunner(mode);
+    let { manager } = runner;
+    const isOpen = () => !runner.isReleased && isInLocalTransaction(manager);
+    const transaction = { library: 'TypeORM', isOpen };
+    const mark = () => isOpen() && markLocalTransaction(transaction);
+    wrapMethods(runner, ['query'], (call) => {
+      mark();
+      return call();
+    });
+    return Object.defineProperty(runner, 'manager', {
+      get() {
+        mark();
+        return manager;
+      },
+      set(replacement: EntityManager) {
+        manager = replacement;
+      },
+    });
+  };
 }
 
 /** TypeORM 1 has renamed the property. */

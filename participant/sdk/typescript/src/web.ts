@@ -1,11 +1,14 @@
 /** The integration for handlers that take a `Request` and return a `Response`, such as those of Next.js. */
 
 import {
+  concealError,
   contextHeader,
+  deferAfterCallbacks,
   findSynodError,
   type JoinOptions,
   joinMatcher,
   type MiddlewareOptions,
+  nextRoute,
   problemDetail,
   type Synod,
   SynodError,
@@ -16,47 +19,70 @@ import {
 
 type Responding = Response | Promise<Response>;
 
+/** The patterns that the middleware has found in its list. */
+const patterns = new WeakMap<Request, string | undefined>();
+
 /**
  * Returns the check that precedes all routes; in Next.js, export it from `proxy.ts`. The check returns a response with 400
  * for a request that carries a transaction, unless its route is listed.
  */
 export function middleware(options: MiddlewareOptions = {}): (request: Request) => Response | undefined {
-  const isListed = joinMatcher(options);
+  const findPattern = joinMatcher(options);
   return (request) => {
-    if (!request.headers.has(contextHeader)) return undefined;
-    const route = routeOf(request);
-    return isListed(route) ? undefined : problemResponse(unjoinedError(route));
+    const route = `${request.method} ${new URL(request.url).pathname}`;
+    const pattern = findPattern(route);
+    patterns.set(request, pattern);
+    const isUnjoined = request.headers.has(contextHeader) && !pattern;
+    return isUnjoined ? problemResponse(unjoinedError(route)) : undefined;
   };
 }
 
 /**
  * Returns a handler that is part of its caller's transaction. Any status but 2xx rolls it back, as does an error, for
  * which it responds with 500. By default, it rejects other requests with 400. Do not expose it to the public.
+ *
+ * In Next.js, a callback that it passes to `after` runs only if the transaction commits.
  */
 export function join<Req extends Request, Rest extends unknown[]>(
   synod: Synod,
   handler: (request: Req, txn: Transaction, ...rest: Rest) => Responding,
   options: JoinOptions = {},
 ): (request: Req, ...rest: Rest) => Promise<Response> {
-  // The framework's own response to an error would lack the vote.
-  const onError = (error: unknown, headers: Record<string, string>) => {
-    synod.onError(error);
-    return problemResponse(findSynodError(error) ?? new SynodError('the handler failed'), headers);
+  return async (request, ...rest) => {
+    const isPublic = !request.headers.has(contextHeader);
+    // The framework's own response to an error would lack the vote.
+    const onError = (error: unknown, headers: Record<string, string>) => {
+      if (isPublic)
+        return problemResponse(
+          concealError(error, (logged) => synod.onError(logged)),
+          headers,
+        );
+      synod.onError(error);
+      return problemResponse(findSynodError(error) ?? new SynodError('the handler failed'), headers);
+    };
+    deferAfterCallbacks();
+    const route = `${request.method} ${nextRoute() ?? (handler.name || '(unlisted route)')}`;
+    return serveRequest(synod, request, (txn) => handler(request, txn, ...rest), onError, {
+      ...options,
+      route,
+    });
   };
-  return (request, ...rest) =>
-    serveRequest(synod, request, (txn) => handler(request, txn, ...rest), onError, options);
 }
 
-/** Returns a handler that responds to Synod's errors with their status. Next.js has no hook that could do so for all routes. */
+/**
+ * Returns a handler that responds to Synod's errors with their status, and with a reference that is logged with the error.
+ * Next.js has no hook that could do so for all routes. A callback that one of the handler's transactions passes to `after`
+ * runs only if that transaction commits.
+ */
 export function withErrorStatus<Args extends unknown[]>(
   handler: (...args: Args) => Responding,
 ): (...args: Args) => Promise<Response> {
   return async (...args) => {
     try {
+      deferAfterCallbacks();
       return await handler(...args);
     } catch (error) {
-      const cause = findSynodError(error);
-      if (cause) return problemResponse(cause);
+      if (findSynodError(error)) return problemResponse(concealError(error));
       throw error;
     }
   };
@@ -71,11 +97,11 @@ export async function serveRequest(
   request: Request,
   handler: (txn: Transaction) => Responding,
   onError: (error: unknown, headers: Record<string, string>) => Response,
-  options: JoinOptions = {},
+  options: JoinOptions & { route?: string } = {},
 ): Promise<Response> {
   const call = {
     ...options,
-    route: routeOf(request),
+    route: patterns.get(request) ?? options.route,
     method: request.method,
     headers: Object.fromEntries(request.headers),
     signal: request.signal,
@@ -108,8 +134,4 @@ export function problemResponse(error: SynodError, headers: Record<string, strin
     status: error.status,
     headers: { ...headers, 'content-type': 'application/problem+json' },
   });
-}
-
-function routeOf(request: Request): string {
-  return `${request.method} ${new URL(request.url).pathname}`;
 }

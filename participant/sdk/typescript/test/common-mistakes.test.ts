@@ -83,13 +83,16 @@ test('a pool must be registered', async (t) => {
       synod.transaction((txn) => txn.enlist(reports as typeof pool)),
       /is not registered/,
     );
-    await abortAfter(() => reports.query(SELL, ['bolt']));
-    assert.equal(await stock(), 9);
+    await assert.rejects(
+      synod.transaction(() => reports.query(SELL, ['bolt'])),
+      /that is not registered was used inside a transaction/,
+    );
+    assert.equal(await stock(), 10);
   }
   const reports = register(new Pool({ connectionString }));
   t.after(() => reports.end());
   await abortAfter(async (txn) => (await txn.enlist(reports)).query(SELL, ['bolt']));
-  assert.equal(await stock(), 9);
+  assert.equal(await stock(), 10);
 });
 
 test('a call needs `txn.fetch`', async (t) => {
@@ -175,12 +178,15 @@ test('a failed call must be discarded', async (t) => {
 
 test('a transaction must not be inside a local one', async () => {
   const client = await pool.connect();
-  await client.query('BEGIN');
-  await client.query(SELL, ['nut']);
-  await synod.transaction(sell);
+  const wrong = async () => {
+    await client.query('BEGIN');
+    await client.query(SELL, ['nut']);
+    await synod.transaction(sell);
+    await client.query('ROLLBACK');
+  };
+  await assert.rejects(wrong, /was started inside a local transaction/);
   await client.query('ROLLBACK');
   client.release();
-  assert.deepEqual([await stock(), await stock('nut')], [9, 10]);
 
   const aborting = synod.transaction(async (txn) => {
     const db = await txn.enlist(pool);
@@ -189,7 +195,7 @@ test('a transaction must not be inside a local one', async () => {
     throw new Error('declined');
   });
   await assert.rejects(aborting, /declined/);
-  assert.deepEqual([await stock(), await stock('nut')], [9, 10]);
+  assert.deepEqual([await stock(), await stock('nut')], [10, 10]);
 });
 
 test('half of a function commits without `txn.run`', async () => {

@@ -9,7 +9,7 @@ import { CamelCasePlugin, Kysely, MysqlDialect, PostgresDialect } from 'kysely';
 import mysql from 'mysql2/promise';
 import pg from 'pg';
 import { DataTypes, Sequelize } from 'sequelize';
-import { Synod, type Transaction } from 'synod-sdk';
+import { outside, Synod, type Transaction } from 'synod-sdk';
 import * as withKysely from 'synod-sdk/kysely';
 import * as withMysql from 'synod-sdk/mysql2';
 import * as withPg from 'synod-sdk/pg';
@@ -294,9 +294,12 @@ for (const database of ['postgres', 'mysql'] as const) {
       const runner = dataSource.createQueryRunner();
       await runner.startTransaction();
       const local = runner.manager.getRepository(accountSchema);
-      await assertRejected(() => local.save({ name: 'a' }), unenlisted);
-      await assertRejected((txn) => enlist(txn, local), /open local transaction/);
-      await assertRejected((txn) => enlist(txn, runner.manager), /open local transaction/);
+      await assertRejected(async () => {}, /inside a local transaction/);
+      await outside(async () => {
+        await assertRejected(() => local.save({ name: 'a' }), unenlisted);
+        await assertRejected((txn) => enlist(txn, local), /open local transaction/);
+        await assertRejected((txn) => enlist(txn, runner.manager), /open local transaction/);
+      });
       await runner.commitTransaction();
       await runner.release();
       assert.deepEqual(await accounts.names(), []);
@@ -385,7 +388,7 @@ for (const database of ['postgres', 'mysql'] as const) {
       Object.defineProperty(dataSource, 'manager', { get: () => current.getStore() ?? root });
       await assert.rejects(
         dataSource.transaction((manager) => current.run(manager, () => synod.transaction(ignore))),
-        /inside a local transaction of a DataSource/,
+        /inside a local transaction of TypeORM/,
       );
       await synod.transaction(ignore);
     });
@@ -477,7 +480,7 @@ for (const database of ['postgres', 'mysql'] as const) {
       useCls(t);
       await assert.rejects(
         sequelize.transaction(() => synod.transaction(ignore)),
-        /inside a local transaction of a \w*Sequelize/,
+        /inside a local transaction of Sequelize/,
       );
       await sequelize.transaction(async (local) => local.afterCommit(() => commit(async () => {})));
     });

@@ -143,7 +143,7 @@ for (const [name, subject] of Object.entries(subjects)) {
       await connection.query('BEGIN');
       await insert(connection, 1);
       await assert.rejects(
-        synod.transaction(() => connection.query('ROLLBACK')),
+        outside(() => synod.transaction(() => connection.query('ROLLBACK'))),
         unenlisted,
       );
       connection.release();

@@ -35,8 +35,6 @@ async function createMysqlDatabase(serverUrl: string): Promise<string> {
   return Object.assign(new URL(serverUrl), { pathname: name }).href;
 }
 
-// The tests read right after a commit, for which a busy machine can need more than the default of 1 s.
-process.env.SYNOD_VISIBILITY_TIMEOUT_MS = '10000';
 // Some tests queue dozens of transactions for a small pool, which can take longer than the default of 5 s.
 process.env.SYNOD_LOCK_TIMEOUT_MS = '120000';
 
