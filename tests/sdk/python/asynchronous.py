@@ -41,9 +41,18 @@ if LIBRARY == "psycopg":
     def begin_local(handle):
         return handle.transaction()
 
+    @contextlib.asynccontextmanager
+    async def own_transaction():
+        async with borrow("a") as conn, conn.transaction():
+            yield conn
+
+    async def execute_unregistered(sql):
+        async with AsyncConnectionPool(URLS["a"], min_size=1, open=False) as pool, pool.connection() as conn:
+            await execute(conn, sql)
+
     publish, publish_many, text = synod.psycopg.async_publish, synod.psycopg.async_publish_many, str
 else:
-    from sqlalchemy import event, text
+    from sqlalchemy import NullPool, event, text
     from sqlalchemy.ext.asyncio import create_async_engine
     from sqlalchemy.util import await_only
 
@@ -73,6 +82,13 @@ else:
 
     def begin_local(handle):
         return handle.begin()
+
+    def own_transaction():
+        return borrow("a")
+
+    async def execute_unregistered(sql):
+        async with create_async_engine(sqlalchemy_url("a"), poolclass=NullPool).begin() as conn:
+            await execute(conn, sql)
 
     publish, publish_many = synod.sqlalchemy.async_publish, synod.sqlalchemy.async_publish_many
 
@@ -132,6 +148,10 @@ async def perform(op, attempt):
         case {"sql": sql, "on": "outside"}:
             with synod.outside():
                 await execute_on_pool(sql, op["database"])
+        case {"sql": sql, "on": "unregistered"}:
+            await execute_unregistered(sql)
+        case {"sql": sql, "on": "detached"}:
+            await execute_from_executor(sql)
         case {"publish": _, "on": "pool"}:
             async with borrow(op["database"]) as conn:
                 await publish_on(conn, op)
@@ -147,6 +167,12 @@ async def perform(op, attempt):
             kept.update(handle=await enlist(name), context=contextvars.copy_context())
         case {"local": sql, "end": end}:
             await run_local_transaction(await enlist("a"), sql, end)
+        case {"savepoint": ops, "end": end}:
+            with contextlib.suppress(Undo):
+                async with begin_local(await enlist("a")):
+                    await work(ops, attempt)
+                    if end == "rollback":
+                        raise Undo
         case {"spawn": ops}:
             await spawn(ops)
         case {"foreign": ops}:
@@ -191,6 +217,12 @@ async def perform_enlisted(handle, op):
 async def execute_on_pool(sql, name="a"):
     async with borrow(name) as conn:
         await execute(conn, sql)
+
+
+async def execute_from_executor(sql):
+    """An async pool works only in its event loop, to which the executor's task therefore passes the statement."""
+    loop = asyncio.get_running_loop()
+    await loop.run_in_executor(None, lambda: asyncio.run_coroutine_threadsafe(execute_on_pool(sql), loop).result())
 
 
 async def run_local_transaction(handle, sql, end):
@@ -253,6 +285,15 @@ async def run_transaction(body, attempts):
     return {"visible": txn.visible, "gtid": txn.gtid}
 
 
+async def initiate_enclosed(body):
+    with contextlib.suppress(Undo):
+        async with own_transaction() as handle:
+            await execute(handle, body["sql"])
+            response = await run_transaction(body, [])
+            raise Undo
+    return response
+
+
 async def run_hook(name):
     if name.startswith("write:"):
         await execute_on_pool(insert(name))
@@ -272,6 +313,8 @@ async def dispatch(route, body):
     match route:
         case "initiate":
             return await initiate(body)
+        case "enclosed":
+            return await initiate_enclosed(body)
         case "barrier":
             return await barrier(body)
         case "resolve":

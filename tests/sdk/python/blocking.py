@@ -67,6 +67,15 @@ if LIBRARY == "psycopg":
     def begin_local(handle):
         return handle.transaction()
 
+    @contextlib.contextmanager
+    def own_transaction():
+        with borrow("a") as conn, conn.transaction():
+            yield conn
+
+    def execute_unregistered(sql):
+        with ConnectionPool(URLS["a"], min_size=1, open=False) as pool, pool.connection() as conn:
+            conn.execute(sql)
+
     def save(handle, id):
         handle.execute("INSERT INTO ledger VALUES (%s)", [id])
 
@@ -139,6 +148,19 @@ elif LIBRARY == "django":
     def begin_local(handle):
         return transaction.atomic(handle.using)
 
+    @contextlib.contextmanager
+    def own_transaction():
+        with transaction.atomic():
+            yield Handle("default")
+
+    def execute_unregistered(sql):
+        # Django rejects an alias that is not registered at startup, so this uses its driver.
+        connection = connections["default"]
+        parameters = connection.get_connection_params()
+        with contextlib.closing(connection.Database.connect(**parameters)) as conn:
+            conn.cursor().execute(sql)
+            conn.commit()
+
     def save(handle, id):
         Row.objects.using(handle.using).create(id=id)
 
@@ -152,7 +174,7 @@ elif LIBRARY == "django":
         transaction.on_commit(hook, aliases[name])
 
 else:
-    from sqlalchemy import create_engine, event, text
+    from sqlalchemy import NullPool, create_engine, event, text
 
     import synod.sqlalchemy
 
@@ -193,6 +215,13 @@ else:
     def begin_local(handle):
         return handle.begin()
 
+    def own_transaction():
+        return borrow("a")
+
+    def execute_unregistered(sql):
+        with create_engine(sqlalchemy_url("a"), poolclass=NullPool).begin() as conn:
+            execute(conn, sql)
+
     def save(handle, id):
         handle.add(Entry(id=id))
 
@@ -218,7 +247,7 @@ def payment(step, input):
         execute_on_pool(insert(input))
     elif input.startswith("barrier:"):
         ops = [{"sql": insert(input), "database": "a"}]
-        client.barrier(step.id, "try", input, lambda: work(ops), database="a")
+        client.barrier(step.id, "try", input, lambda: work_in_request(ops), database="a")
     note("try", input)
 
 
@@ -250,6 +279,14 @@ def work(ops, attempt=0):
     return next((op["status"] for op in ops if "status" in op), 200)
 
 
+def work_in_request(ops):
+    status = work(ops)
+    # Flask-SQLAlchemy discards what a view has not committed. A local transaction that is left open must stay so.
+    if LIBRARY == "flask-sqlalchemy" and db.session.registry.has() and not db.session().in_nested_transaction():
+        db.session.commit()
+    return status
+
+
 def perform(op, attempt):
     match op:
         case {"sql": sql, "on": "pool"}:
@@ -257,6 +294,11 @@ def perform(op, attempt):
         case {"sql": sql, "on": "outside"}:
             with synod.outside():
                 execute_on_pool(sql, op["database"])
+        case {"sql": sql, "on": "unregistered"}:
+            execute_unregistered(sql)
+        case {"sql": sql, "on": "detached"}:
+            with ThreadPoolExecutor() as executor:
+                executor.submit(execute_on_pool, sql).result()
         case {"publish": _, "on": "pool"}:
             with borrow(op["database"]) as conn:
                 publish_on(conn, op)
@@ -272,6 +314,11 @@ def perform(op, attempt):
             kept.update(handle=enlist(name), context=contextvars.copy_context())
         case {"local": sql, "end": end}:
             run_local_transaction(enlist("a"), sql, end)
+        case {"savepoint": ops, "end": end}:
+            with contextlib.suppress(Undo), begin_local(enlist("a")):
+                work(ops, attempt)
+                if end == "rollback":
+                    raise Undo
         case {"spawn": ops}:
             spawn(ops)
         case {"foreign": ops}:
@@ -373,11 +420,19 @@ def run_transaction(body, attempts):
     def attempt():
         attempts.append(synod.Transaction.current())
         with work_limit:
-            work(body["ops"])
+            work_in_request(body["ops"])
 
     attempt()
     txn = attempts[-1]
     return {"visible": txn.visible, "gtid": txn.gtid}
+
+
+def initiate_enclosed(body):
+    with contextlib.suppress(Undo), own_transaction() as handle:
+        execute(handle, body["sql"])
+        response = initiate(body)
+        raise Undo
+    return response
 
 
 def run_hook(name):
@@ -388,7 +443,7 @@ def run_hook(name):
 
 def barrier(body):
     def handler():
-        work(body["ops"])
+        work_in_request(body["ops"])
         return body["output"]
 
     return {"output": client.barrier(body["id"], body["phase"], body["input"], handler, database="a", timeout=23)}
@@ -399,6 +454,8 @@ def dispatch(route, body):
     match route:
         case "initiate":
             return initiate(body)
+        case "enclosed":
+            return initiate_enclosed(body)
         case "barrier":
             return barrier(body)
         case "resolve":
@@ -464,7 +521,7 @@ else:
         app.wsgi_app = synod.wsgi.SynodMiddleware(app.wsgi_app, joins=[f"POST {route}" for route in JOINING_ROUTES])
 
     def join():
-        status = work(request.json["ops"])
+        status = work_in_request(request.json["ops"])
         return ("", status) if status else None
 
     for route, join_options in JOINING_ROUTES.items():

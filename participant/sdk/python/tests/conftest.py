@@ -32,8 +32,6 @@ def pytest_configure():
     os.environ["SYNOD_BINARY"] = os.path.abspath(binary)
     # The tests must never reach the contributor's own database.
     os.environ.pop("DATABASE_URL", None)
-    # The tests read right after a commit, for which a busy machine can need more than the default of 1 s.
-    os.environ["SYNOD_VISIBILITY_TIMEOUT_MS"] = "10000"
     # Some tests queue dozens of transactions for a small pool, which can take longer than the default of 5 s.
     os.environ["SYNOD_LOCK_TIMEOUT_MS"] = "120000"
     # Finds `synod-workers` and `uvicorn` in a virtual environment that has not been activated.

@@ -425,7 +425,7 @@ def test_manual_transaction_is_not_taken_over(client, balances):
 def test_error_after_a_procedures_first_result_fails_the_scope(client, wallets, balances, fate):
     execute("DROP PROCEDURE IF EXISTS half")
     execute(f"CREATE PROCEDURE half() BEGIN {DEBIT}; SELECT 1; INSERT INTO accounts (id) VALUES (1); END")
-    with pytest.raises((synod.UsageError, IntegrityError), match="Duplicate"), client.transaction():
+    with pytest.raises((synod.UsageError, IntegrityError), match="1062"), client.transaction():
         cursor = connection.cursor()
         cursor.callproc("half")
         match fate:
@@ -538,7 +538,7 @@ def test_unhandled_error_gets_its_status(client):
 
     urlpatterns.append(path("", view))
     with serve(get_asgi_application()) as http:
-        assert http.post("/").json()["status"] == 503
+        assert http.post("/").status_code == 503
 
 
 @pytest.mark.parametrize("alias", ["default", "audit"])
@@ -668,3 +668,31 @@ class TestBothModes(mode_cases.Cases):
 
     # Django enlists implicitly.
     test_unenlisted_write_is_rejected = None
+
+
+@pytest.mark.parametrize("first_query", ["before", "inside", "never"])
+def test_rollback_of_atomic_drops_hooks_and_reports_calls(proxy, balances, first_query):
+    ran = []
+    with contextlib.closing(synod.Client(proxy.address)) as client, client.transaction() as txn:
+        transaction.on_commit(lambda: ran.append("kept"))
+        if first_query == "before":
+            execute(DEBIT)
+        with contextlib.suppress(Abort), transaction.atomic():
+            txn.after_commit(lambda: ran.append("undone"))
+            with txn.call("POST", "http://inventory/") as call:
+                call.complete(409, {})
+            if first_query == "inside":
+                execute(DEBIT)
+            raise Abort
+        txn.discard(call.id)
+    assert (ran, proxy.requests["end"]["undone"]) == (["kept"], {"calls": [call.id]})
+
+
+def test_drivers_connection_is_guarded_unless_its_alias_is_local(client, balances):
+    connection.ensure_connection()
+    with pytest.raises(synod.UsageError, match="not registered and enlisted"), client.transaction():
+        connection.connection.cursor().execute(DEBIT)
+    with client.transaction(), connections["audit"].cursor() as cursor:
+        cursor.execute(OPEN_ACCOUNT)
+    connections["audit"].close()
+    assert balances() == [100, 5]

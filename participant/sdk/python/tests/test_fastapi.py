@@ -257,3 +257,39 @@ def test_change_to_an_object_that_a_middleware_loaded_fails(app, client, engine,
     with serve(app) as http:
         assert http.post("/").status_code == 500
     assert balances() == [100]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_background_task_of_a_callee_follows_the_outcome(app, client, is_async):
+    sent = []
+
+    def order(id: str, tasks: BackgroundTasks):
+        tasks.add_task(sent.append, id)
+
+    async def async_order(id: str, tasks: BackgroundTasks):
+        order(id, tasks)
+
+    app.post("/{id}")(synod.AsyncClient().join(async_order) if is_async else client.join(order))
+    with serve(app) as http:
+        with pytest.raises(Abort), client.transaction():
+            http.post("/aborted")
+            raise Abort
+        with client.transaction() as txn:
+            txn.discard(http.post("/discarded"))
+            http.post("/committed")
+            assert sent == []
+    assert sent == ["committed"]
+
+
+def test_background_task_of_an_optional_route_needs_its_commit(app, client):
+    sent = []
+
+    @app.post("/{status}")
+    @client.join(mode="optional")
+    def order(status: int, tasks: BackgroundTasks):
+        tasks.add_task(sent.append, status)
+        return Response(status_code=status)
+
+    with serve(app) as http:
+        assert [http.post(f"/{status}").status_code for status in (409, 201)] == [409, 201]
+    assert sent == [201]

@@ -1,12 +1,13 @@
 import httpx
 import pytest
-from flask import Flask, Response
+from flask import Flask, Response, after_this_request
 from flask.views import MethodView
 from support import DEBIT, wsgi_client
 from werkzeug.exceptions import Conflict
 
 import synod
 from synod.flask import SynodMiddleware
+from synod.integration import wait_for_hooks
 from synod.psycopg import enlist
 
 
@@ -65,3 +66,26 @@ def test_mark_above_the_route_is_rejected(app, client):
     client.transactional(app.post("/")(lambda: ""))
     with pytest.raises(synod.UsageError, match="below the route's decorator"):
         app.test_client().post("/")
+
+
+def test_close_callbacks_of_a_callee_follow_the_outcome(app, client):
+    sent = []
+
+    @app.post("/<id>")
+    @client.join
+    def order(id):
+        @after_this_request
+        def notify(response):
+            response.call_on_close(lambda: sent.append(f"notify {id}"))
+            return response
+
+        response = Response()
+        response.call_on_close(lambda: sent.append(f"email {id}"))
+        return response
+
+    with client.transaction() as txn:
+        txn.discard(wsgi_client(app).post("/discarded"))
+        wsgi_client(app).post("/committed")
+        assert sent == []
+    wait_for_hooks()
+    assert sent == ["email committed", "notify committed"]

@@ -109,6 +109,7 @@ def test_change_to_an_object_from_outside_is_saved(app, client, balances):
         with synod.outside():
             account = db.session.get(Account, 1)
         account.balance = 1
+        db.session.commit()
     assert balances() == [1]
 
 
@@ -161,5 +162,30 @@ def test_consumer_pushes_its_own_context(app, client, balances):
     with client.workers():
         with app.app_context(), client.transaction():
             publish(db.session, "flask", "")
+            db.session.commit()
         account = debited.get(timeout=60)
     assert [account.balance] == balances() == [90]
+
+
+@pytest.mark.parametrize("flushes", [False, True])
+def test_changes_that_the_view_has_not_committed_abort(app, client, balances, caplog, flushes):
+    @app.post("/")
+    @client.transactional
+    def refuse():
+        db.session.get(Account, 1).balance -= 150
+        if flushes:
+            db.session.flush()
+        return "insufficient funds"
+
+    assert (app.test_client().post("/").status_code, balances()) == (500, [100])
+    assert "`db.session.commit()` to keep them, or `db.session.rollback()`" in caplog.text
+
+
+def test_changes_that_a_savepoint_has_undone_need_no_commit(app, client, balances):
+    with app.app_context(), client.transaction():
+        debit()
+        with contextlib.suppress(Abort), db.session.begin_nested():
+            db.session.add(Account(balance=5))
+            db.session.flush()
+            raise Abort
+    assert balances() == [90]

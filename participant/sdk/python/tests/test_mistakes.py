@@ -61,8 +61,9 @@ def test_pool_must_be_registered(client, synod_database_url, balances):
     with pool:
         with pytest.raises(synod.UsageError, match="is not registered"):
             client.transactional(enlist)(pool)
-        abort_after(client, debit)
-    assert balances() == [90]
+        with pytest.raises(synod.UsageError, match="it is not registered and enlisted"):
+            client.transactional(debit)()
+    assert balances() == [100]
 
     pool = ConnectionPool(url, open=True)
     register(pool)
@@ -71,7 +72,7 @@ def test_pool_must_be_registered(client, synod_database_url, balances):
         with pytest.raises(synod.UsageError, match=UNENLISTED):
             client.transactional(debit)()
         abort_after(client, lambda: enlist(pool).execute(DEBIT))
-    assert balances() == [90]
+    assert balances() == [100]
 
 
 def test_call_needs_the_transport(client, pool, app, balances):
@@ -201,12 +202,12 @@ def test_thread_needs_share(client, pool, balances):
         executor.submit(synod.share(debit)).result()
 
     with ThreadPoolExecutor() as executor:
-        abort_after(client, debit_in_thread)
-        assert balances() == [90]
+        with pytest.raises(synod.UsageError, match=UNENLISTED):
+            client.transactional(debit_in_thread)()
         abort_after(client, debit_in_shared_thread)
-        assert balances() == [90]
+        assert balances() == [100]
         client.transactional(debit_in_shared_thread)()
-        assert balances() == [80]
+        assert balances() == [90]
 
 
 def test_block_commits_despite_an_error_response(client, pool, app, balances):
@@ -259,7 +260,8 @@ def test_only_a_row_lock_lasts_until_the_commit(client, pool, app, count, expect
 
     with ThreadPoolExecutor() as executor, client.transaction():
         http.post("/")
-        second = executor.submit(client.transactional(http.post), "/")
+        with synod.outside():
+            second = executor.submit(client.transactional(http.post), "/")
         wait_until(lambda: query("SELECT FROM pg_locks WHERE NOT granted").rowcount)
     assert (second.result().status_code, query("TABLE counter").fetchall()) == (200, [(expected,)])
 

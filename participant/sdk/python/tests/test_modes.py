@@ -104,9 +104,6 @@ class TestPsycopg(mode_cases.Cases):
             yield PsycopgStore(pool, pool.connection, lambda: [b for (b,) in conn.execute(query)])
         assert balances() == [100]
 
-    # This is among the guide's limitations.
-    test_scope_inside_a_local_transaction_is_rejected = None
-
 
 class SqlAlchemyStore:
     def __init__(self, engine, own_bind, balances):

@@ -141,7 +141,7 @@ def test_django_migrates_before_and_after_the_agents_first_start(empty_database_
 
 def test_session_in_an_outer_transaction_names_the_remedy(synod_agent, synod_database_url):
     with (
-        registered_engine(synod_database_url).begin() as outer,
+        registered_engine(synod_database_url).connect() as outer,
         pytest.raises(synod.UsageError, match=r"bind it to the engine.*TestMode"),
     ):
         synod.Client().transactional(enlist)(sessionmaker(outer))

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import signal
 import threading
 import time
@@ -69,7 +70,8 @@ def test_transactions_in_tasks_share_a_small_pool(synod_database_url, balances, 
 
 def test_connection_whose_rollback_was_rejected_returns_clean(client, pool, balances):
     conn = pool.getconn()
-    conn.execute(f"BEGIN; {DEBIT}")
+    # Another request has begun the transaction. This one could not open a scope inside its own.
+    contextvars.Context().run(conn.execute, f"BEGIN; {DEBIT}")
     with pytest.raises(synod.UsageError, match=UNENLISTED), client.transaction():
         try:
             conn.execute("ROLLBACK")

@@ -1,5 +1,6 @@
 import asyncio
 import contextlib
+import contextvars
 import gc
 import time
 
@@ -231,7 +232,7 @@ def test_error_after_a_procedures_first_result_fails_the_scope(mysql_url, mysql_
             "CREATE PROCEDURE half() BEGIN INSERT INTO halves VALUES (1); SELECT 1; INSERT INTO halves VALUES (1); END"
         )
     for consume in ("all", "scalar", "close", "keys"):
-        with pytest.raises((synod.UsageError, DBAPIError), match="Duplicate"), synod.Client(mysql_agent).transaction():
+        with pytest.raises((synod.UsageError, DBAPIError), match="1062"), synod.Client(mysql_agent).transaction():
             getattr(enlist(engine).execute(text("CALL half()")), consume)()
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT count(*) FROM halves")) == 0
@@ -267,7 +268,8 @@ def test_raw_transaction_fails_the_scope(client, engine, balances, statements):
 
 def test_connection_whose_rollback_was_rejected_returns_clean(client, engine, balances):
     earlier = engine.connect()
-    earlier.execute(text(DEBIT))
+    # Another request has begun the transaction. This one could not open a scope inside its own.
+    contextvars.Context().run(earlier.execute, text(DEBIT))
     with pytest.raises(synod.UsageError, match=UNENLISTED), client.transaction(), earlier:
         earlier.execute(text("ROLLBACK"))
     assert balances() == [100]

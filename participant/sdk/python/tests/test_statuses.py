@@ -83,7 +83,7 @@ def test_flask(cases):
     for path in ("/conflict", "/unrelated"):
         assert app.test_client().get(path).headers.getlist("access-control-allow-origin") == ["*"]
     app.config["PROPAGATE_EXCEPTIONS"] = True
-    assert app.test_client().get("/conflict").json["status"] == 503
+    assert app.test_client().get("/conflict").status_code == 503
 
 
 def test_applications_own_handler_takes_precedence():

@@ -18,6 +18,7 @@ from ._errors import (
     SynodError,
     UsageError,
 )
+from ._guard import declare_local
 from ._outcome import Outcome
 from ._publish import OutgoingMessage
 from ._steps import AsyncStep, Step, StepContext
@@ -48,6 +49,7 @@ __all__ = [
     "Transaction",
     "UsageError",
     "allow_untested_versions",
+    "declare_local",
     "in_scope",
     "outside",
     "share",

@@ -80,7 +80,7 @@ class Channel:
         if self._is_polling:
             self.stream.close()
 
-    async def after_prepare(self) -> None:
+    async def after_prepare(self, undone: Reply) -> None:
         """Called when a scope's end scripts have run. The test mode has none, and commits a local transaction here."""
 
     async def _receive_bodies(self, messages: list[Reply], timeout: float) -> None:

@@ -11,6 +11,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 from ._agent import TIMEOUT, Agent
 from ._blocks import block_only
 from ._context import in_scope
+from ._drivers import install_guards
 from ._errors import UsageError
 from ._hints import add_client
 from ._incoming import JoinOptions, Mode, join
@@ -38,6 +39,7 @@ class _BaseClient:
         self._is_async = isinstance(runtime, Asyncio)
         self._subscriptions: list[Subscription] = []
         add_client(self._agent)
+        install_guards()
 
     def consumer(
         self, topic: str, *, database: str | None = None, concurrency: int = 4, timeout: float | None = None
@@ -122,8 +124,10 @@ class _BaseClient:
         if view is None:
             return lambda view: self._join(view, options)
 
+        name = getattr(view, "__qualname__", type(view).__qualname__)
+
         async def run_as_callee(work: Work, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-            return await join(self._agent, options, work, [*args, *kwargs.values()])
+            return await join(self._agent, options, work, name, [*args, *kwargs.values()])
 
         return decorate(view, ViewMark(joins=True, is_async=self._is_async, run=run_as_callee))
 
@@ -181,7 +185,7 @@ class Client(_BaseClient):
 
         `deadline` limits one attempt and `timeout` all of them, in seconds; the agent's defaults are 30 and 60.
         `labels` gets the function's arguments. Called inside a transaction, the function becomes part of that one.
-        The commit waits up to 1 s until its writes are readable in all services, unless you `skip_visibility_wait`.
+        The commit waits up to 10 s until its writes are readable in all services, unless you `skip_visibility_wait`.
 
         The transaction aborts if the function raises, or returns a server framework's response with a status of 400 or
         above. But the caller can also get a timeout or a cancellation during the commit. To learn the outcome in that

@@ -19,6 +19,7 @@ from ._io import invoke, run
 
 if TYPE_CHECKING:
     from ._incoming import IncomingRequest
+    from ._savepoints import Savepoint
     from ._scope import Scope
 
 P = ParamSpec("P")
@@ -40,6 +41,8 @@ class Membership:
     owner: object = field(default_factory=task_or_thread)
     # Recognizes the threads in which a framework runs parts of the owner's work.
     is_worker_thread: Callable[[], bool] | None = None
+    # The savepoints that were open around the call of `share`.
+    savepoints: tuple["Savepoint", ...] = ()
 
     def includes_caller(self) -> bool:
         if self.owner is task_or_thread():
@@ -129,15 +132,16 @@ def share(work: Any, /) -> Any:
         raise UsageError(f"`share` was given {work!r}; pass it a coroutine, as in `create_task(share(work()))`")
     scope = require()
     ticket = scope.add_shared_work()
+    savepoints = scope.savepoints.on_share_begin(ticket)
     if inspect.isawaitable(work):
-        return _await_shared(scope, ticket, work)
+        return _await_shared(scope, savepoints, ticket, work)
     first_call = threading.Lock()
 
     @functools.wraps(work)
     def shared(*args: Any, **kwargs: Any) -> Any:
         if not first_call.acquire(blocking=False):
             scope.reject("a shared function was called twice; use `share` once for each call")
-        with _running_shared(Membership(scope), ticket):
+        with _running_shared(Membership(scope, savepoints=savepoints), ticket):
             return run(invoke(work, *args, **kwargs))
 
     return shared
@@ -159,8 +163,8 @@ def lend_scope(
     return run_as_member
 
 
-async def _await_shared(scope: "Scope", ticket: object, work: Awaitable[T]) -> T:
-    with _running_shared(Membership(scope), ticket):
+async def _await_shared(scope: "Scope", savepoints: tuple["Savepoint", ...], ticket: object, work: Awaitable[T]) -> T:
+    with _running_shared(Membership(scope, savepoints=savepoints), ticket):
         return await work
 
 
@@ -173,4 +177,5 @@ def _running_shared(member: Membership, ticket: object) -> Iterator[None]:
         member.scope.prevent_commit(error)
         raise
     finally:
+        member.scope.savepoints.on_share_end(ticket)
         member.scope.shared_work.discard(ticket)

@@ -22,7 +22,9 @@ from ._context import (
     waiting_scope,
 )
 from ._errors import DeadlineExceededError, UsageError
+from ._savepoints import Savepoint
 from ._slots import Slots
+from ._sql import classify, releases_session_lock
 
 Hook = Callable[[], Awaitable[object]]
 EngineName = Literal["postgres", "mysql"]
@@ -58,8 +60,18 @@ class Branch(abc.ABC):
         self.is_rollback_only = False
         """Set this if the application has asked the library to roll back. A view that joins keeps its response."""
         self.__scope = require()
-        # For each open savepoint, the scope's `share_count` when it began, or None if shared work was running.
-        self.__savepoints: list[int | None] = []
+        # The scope sets these before `begin`.
+        self._database: Database[Any] | None = None
+        self._database_name = ""
+        self._holds_connection = False
+        # Whether a guard sees the connection's statements, without which `_has_statements` may be wrong.
+        self._reports_statements = False
+        self._has_statements = False
+        self.__has_written = False
+        # The library's open local transactions.
+        self.__savepoints: list[Savepoint] = []
+        # The open savepoints that were created with SQL, each with its name.
+        self.__named_savepoints: list[tuple[str, Savepoint]] = []
 
     @abc.abstractmethod
     async def begin(self) -> list[str]:
@@ -101,6 +113,7 @@ class Branch(abc.ABC):
         """Call this before each statement. It raises if the scope has ended, or the caller is not part of it."""
         if not is_managing_branch.get():
             self.__scope.check_caller()
+            self.__scope.savepoints.on_use(self._database)
 
     def check_sql(self, sql: object) -> None:
         """Call this with each statement's SQL. It raises for a string that begins a transaction."""
@@ -114,6 +127,40 @@ class Branch(abc.ABC):
         # The agent's scripts make the server reject a COMMIT. In test mode, it would also commit the test's rows.
         if self.engine == "local" and _ENDS_TRANSACTION.match(sql):
             self.reject("the work ended its transaction with SQL; leave that to the scope")
+        self._on_statement(sql)
+        self.__track_savepoint(sql)
+
+    def _on_statement(self, sql: str) -> None:
+        kind = classify(sql).kind
+        self._has_statements |= kind in ("read", "write")
+        if self.__has_written and kind == "read" and releases_session_lock(sql):
+            self.reject(
+                "the work released an advisory lock before its writes have committed, so the next holder would miss "
+                "them; lock the row with `SELECT ... FOR UPDATE`, or use `pg_advisory_xact_lock`"
+            )
+        if kind == "write":
+            self.on_write()
+
+    def __track_savepoint(self, sql: str) -> None:
+        kind, name = classify(sql)
+        savepoints = self.__named_savepoints
+        if kind == "savepoint":
+            savepoints.append((name, self.__scope.savepoints.begin(self._database)))
+            return
+        matches = [index for index, (known, _) in enumerate(savepoints) if known == name]
+        if not matches:
+            return
+        if kind == "rollback_to":
+            savepoints[matches[-1]][1].roll_back()
+        # A rollback keeps the savepoint itself, and removes the later ones.
+        kept_count = matches[-1] + 1 if kind == "rollback_to" else matches[-1]
+        while len(savepoints) > kept_count:
+            savepoints.pop()[1].release()
+
+    def on_write(self) -> None:
+        """Report a change that an ORM will send later. Another database's savepoint could not undo it."""
+        self.__has_written = True
+        self.__scope.savepoints.record_write(self._database, self._database_name)
 
     def prevent_commit(self, error: BaseException) -> None:
         """Make the scope fail at its end."""
@@ -125,17 +172,14 @@ class Branch(abc.ABC):
 
     def on_savepoint_begin(self) -> None:
         """Report a local transaction. The scope fails if it is left open."""
-        self.__savepoints.append(None if self.is_shared else self.__scope.share_count)
+        self.__savepoints.append(self.__scope.savepoints.begin(self._database))
 
     def on_savepoint_end(self, *, rolled_back: bool) -> None:
-        """Report the end of the latest local transaction. The scope fails if it may have undone concurrent writes."""
-        ran_alone = self.__savepoints.pop() == self.__scope.share_count
-        if rolled_back and not ran_alone:
-            message = (
-                "a savepoint that overlapped with shared work was rolled back, which may have undone another task's "
-                "writes; use the savepoint before or after that work"
-            )
-            self.prevent_commit(UsageError(message))
+        """Report the end of the latest local transaction. The scope fails if a rollback undoes too much or little."""
+        savepoint = self.__savepoints.pop()
+        if rolled_back:
+            savepoint.roll_back()
+        savepoint.release()
 
     @property
     def has_open_savepoint(self) -> bool:
@@ -172,6 +216,7 @@ class Database(Generic[B]):
         self.__slots = None if max_connections is None else Slots(max_connections)
         with _registry_lock:
             _registry.add(self)
+        _install_guards()
 
     async def enlist(self, connect: Callable[[float], Awaitable[B]], *, has_connection: bool = False) -> B:
         """Return the current scope's branch. The first call creates it with `connect(timeout)`.
@@ -196,6 +241,10 @@ class Database(Generic[B]):
         if scope is None or not in_scope() or not in_transaction() or scope.thread is not threading.current_thread():
             return None
         return scope.deferred_operations.setdefault(self, [])
+
+    def begin_savepoint(self) -> Savepoint:
+        """Report a local transaction of the current scope that begins before the branch does."""
+        return require().savepoints.begin(self)
 
     def check_unenlisted(self) -> None:
         """Call this before the pool lends a connection, and before each statement that is not in a branch."""
@@ -253,6 +302,17 @@ class Database(Generic[B]):
     def check_work(self, arguments: Sequence[object]) -> None:
         """Override this to raise if any scope's work, which was given `arguments`, has left changes unenlisted."""
 
+    def is_local(self, connection: object) -> bool:
+        """Override this to exempt a driver's connection from the guards, because its database never joins a scope."""
+        return False
+
+    def has_lent_to_application(self, connection: object) -> bool:
+        """Override this if a driver's connection is known not to be a test's own.
+
+        In test mode, a scope may begin inside the transaction of any other connection.
+        """
+        return False
+
     def enlist_implicitly(self) -> None:
         """Override this if the library needs no `enlist`. It is called for a handler that has run no statement."""
 
@@ -274,9 +334,11 @@ def registered_databases() -> list[Database[Any]]:
         return list(_registry)
 
 
-def check_opening() -> None:
-    for database in registered_databases():
-        database.check_opening()
+def _install_guards() -> None:
+    # The guards depend on this module.
+    from ._drivers import install_guards
+
+    install_guards()
 
 
 @block_only

@@ -8,6 +8,7 @@ import time
 from ._agent import Reply
 from ._context import is_managing_branch, setting
 from ._database import Branch
+from ._guard import beginning_branch
 from ._slots import Slot
 
 logger = logging.getLogger("synod")
@@ -32,9 +33,11 @@ class Enlistment:
         self._scripts = scripts
         self.end_script = scripts["end"]
         self.branch.must_destroy = True
-        with setting(is_managing_branch, True):
+        self.branch._database_name = self.database
+        self.branch._holds_connection = True
+        with setting(is_managing_branch, True), setting(beginning_branch, self.branch):
             opening = await self.branch.begin()
-        await self._run([*opening, *scripts["begin"]])
+            await self._run([*opening, *scripts["begin"]])
 
     async def end(self) -> None:
         query = self._scripts.get("receipt")
@@ -52,12 +55,17 @@ class Enlistment:
                     if self._is_in_xa_transaction:
                         await self._roll_back_xa()
                 finally:
+                    self.branch._holds_connection = False
                     await self.branch.close(failed=not self.has_ended)
         except Exception:
             logger.debug("cannot close the branch; the agent will finish it", exc_info=True)
         finally:
             if self._slot:
                 self._slot.release()
+
+    @property
+    def may_have_statements(self) -> bool:
+        return self.branch._has_statements or not self.branch._reports_statements
 
     @property
     def _joins_statements(self) -> bool:

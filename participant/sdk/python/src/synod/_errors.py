@@ -1,3 +1,4 @@
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
@@ -126,30 +127,83 @@ def is_checkout_timeout(error: BaseException) -> bool:
 
 def describe(error: BaseException) -> dict[str, Any]:
     """Return an error as the agent takes it. The agent classifies a database's codes."""
-    # Further lines hold SQL parameters and rows, which operators must not see.
-    summary = str(error).partition("\n")[0][:500].encode(errors="replace").decode()
-    message = summary if isinstance(error, SynodError) else f"{type(error).__name__}: {summary}"
-    described: dict[str, Any] = {"message": message, "permanent": isinstance(error, PermanentError)}
+    described: dict[str, Any] = {"message": _message_of(error), "permanent": isinstance(error, PermanentError)}
     for cause in causes(error):
-        package, name = _type_name(cause)
-        number = cause.args[0] if package in _MYSQL_DRIVERS and cause.args else None
         if isinstance(cause, RetryableError) and cause.reason == "overload":
             described["overloaded"] = True
         if isinstance(cause, SynodError):
             return described | {"retryable": isinstance(cause, RetryableError)}
+        code = _code_of(cause)
         # A deadlock removes MySQL's savepoints, so the rollback to one fails, and hides it.
-        if number == _MYSQL_NO_SUCH_SAVEPOINT and cause.__context__:
+        if code == _MYSQL_NO_SUCH_SAVEPOINT and cause.__context__:
             return describe(cause.__context__)
-        if state := number or getattr(cause, "sqlstate", None):
-            return described | {"code": str(state), "retryable": number in _MYSQL_CONNECTION_ERRORS}
-        if (package, name) in _OUTAGES or getattr(cause, "connection_invalidated", False):
+        if code:
+            return described | _describe_database_error(cause)
+        if _type_name(cause) in _OUTAGES or getattr(cause, "connection_invalidated", False):
             described["retryable"] = True
+    if quoted := _quoted_database_error(error):
+        return described | _describe_database_error(quoted)
     return described
 
 
+def quote(error: BaseException) -> str:
+    """Return an error's text for the message of another error, which has no `code`.
+
+    A database's message can contain parameters. The agent needs it to classify an error, and hides it only with a code.
+    """
+    described = describe(error)
+    if "code" in described:
+        return f"{type(error).__name__}: database error {described['code']}"
+    return str(described["message"])
+
+
+def _message_of(error: BaseException) -> str:
+    # Further lines hold SQL parameters and rows, which operators must not see. Nor may they see a request's path.
+    summary = str(error).partition("\n")[0][:500].encode(errors="replace").decode()
+    if isinstance(error, SynodError):
+        return summary
+    return f"{type(error).__name__}: {_PATH_OF_URL.sub(_ONLY_ORIGIN, summary)}"
+
+
+def _code_of(error: BaseException) -> str | None:
+    number = error.args[0] if _type_name(error)[0] in _MYSQL_DRIVERS and error.args else None
+    code = number if isinstance(number, int) else getattr(error, "sqlstate", None)
+    return str(code) if code else None
+
+
+def _describe_database_error(error: BaseException) -> dict[str, Any]:
+    code = _code_of(error)
+    described = {"code": code, "retryable": code in _MYSQL_CONNECTION_ERRORS}
+    # psycopg has the names in `diag`. SQLAlchemy's copy of an error of asyncpg has only the code.
+    for cause in causes(error):
+        for field in ("table", "constraint"):
+            if name := getattr(getattr(cause, "diag", cause), f"{field}_name", None):
+                described[field] = name
+    return described
+
+
+def _quoted_database_error(error: BaseException) -> BaseException | None:
+    """Return the database's error whose text the application has put in an exception of its own, without `from`."""
+    text = str(error)
+    handled = error
+    for _ in range(_MAX_CAUSES):
+        earlier = handled.__cause__ or handled.__context__
+        if earlier is None:
+            return None
+        handled = earlier
+        if _code_of(handled) and handled.args and str(handled.args[-1]).partition("\n")[0][:20] in text:
+            return handled
+    return None
+
+
+_MAX_CAUSES = 16
+# HTTP clients quote a whole URL in their errors, and urllib3 a path after `url:`.
+_PATH_OF_URL = re.compile(r"(https?://|url: (?=/))(?:[^/\s@]*@)?([^/?\s'\"]*)[^\s'\"]*")
+_ONLY_ORIGIN = r"\1\2"
+
 _MYSQL_DRIVERS = ("pymysql", "MySQLdb", "asyncmy")
-_MYSQL_NO_SUCH_SAVEPOINT = 1305
-_MYSQL_CONNECTION_ERRORS = (2002, 2003, 2006, 2013)
+_MYSQL_NO_SUCH_SAVEPOINT = "1305"
+_MYSQL_CONNECTION_ERRORS = ("2002", "2003", "2006", "2013")
 
 # By name, because no driver is required.
 _OUTAGES = (
@@ -169,7 +223,7 @@ def _type_name(error: BaseException) -> tuple[str, str]:
 
 
 def causes(error: BaseException | None) -> Iterator[BaseException]:
-    for _ in range(16):
+    for _ in range(_MAX_CAUSES):
         if error is None:
             return
         yield error

@@ -38,7 +38,7 @@ class WaitingCalls:
 
     def add(self, scope: "Scope") -> None:
         with self._lock:
-            if len(self._scopes) >= MAX_WAITING_CALLS:
+            if scope not in self._scopes and len(self._scopes) >= MAX_WAITING_CALLS:
                 raise RetryableError(
                     f"{MAX_WAITING_CALLS} calls are already waiting to run their after-commit hooks; try again later"
                 )

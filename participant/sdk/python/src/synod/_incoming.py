@@ -8,6 +8,7 @@ import contextlib
 import contextvars
 import json
 import re
+import secrets
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -15,7 +16,8 @@ from typing import Any, Literal, TypeVar, get_args
 
 from ._agent import TIMEOUT, Agent, AgentLostError, Reply
 from ._context import ambient_scope, incoming, require, setting
-from ._database import check_opening, outside
+from ._database import Hook, outside
+from ._enlistment import logger
 from ._errors import (
     REPEATED_BY_PROXIES,
     OverlapError,
@@ -23,13 +25,14 @@ from ._errors import (
     SynodError,
     UsageError,
     after_step,
-    describe,
     from_reply,
+    quote,
     unwrap,
 )
 from ._hooks import run_hooks_after_commit, waiting_calls
 from ._initiator import Initiator, commit
 from ._io import Asyncio
+from ._opening import check_opening
 from ._scope import Scope
 from ._stand_in import stand_in
 from ._tracing import trace_headers
@@ -63,6 +66,8 @@ class Verdict:
 
     headers: list[tuple[str, str]]
     error: SynodError | None
+    is_for_transaction: bool = False
+    """Whether the response goes to a transaction's caller. Any other client may be a stranger."""
 
     @staticmethod
     def for_exception(exception: BaseException | None) -> "Verdict":
@@ -74,11 +79,21 @@ class Verdict:
         return Verdict([], error if error and error.status != 500 else None)
 
     def problem(self) -> tuple[HTTPStatus, list[tuple[str, str]], bytes]:
-        """Return the status, headers and body of the error as a problem detail (RFC 9457)."""
+        """Return the status, headers and body of the error. Call this once.
+
+        A transaction's caller gets a problem detail (RFC 9457). Other clients get only a reference to the log.
+        """
         status = HTTPStatus(self.error.status if self.error else 500)
         detail = str(self.error or "the view raised an exception")
-        body = json.dumps({"title": status.phrase, "status": status, "detail": detail}).encode()
-        content = [("content-type", "application/problem+json"), ("content-length", str(len(body)))]
+        if self.is_for_transaction:
+            content_type = "application/problem+json"
+            body = json.dumps({"title": status.phrase, "status": status, "detail": detail}).encode()
+        else:
+            reference = secrets.token_hex(8)
+            logger.warning("a request failed with status %d; reference %s: %s", status, reference, detail)
+            content_type = "text/plain; charset=utf-8"
+            body = f"the request failed; reference {reference}".encode()
+        content = [("content-type", content_type), ("content-length", str(len(body)))]
         return status, content + self.headers, body
 
     def merge(self, headers: list[tuple[str, str]]) -> list[tuple[str, str]]:
@@ -90,15 +105,19 @@ class RouteList:
     """The routes that join, such as `POST /reservations/{item}`. A placeholder matches one segment of the path."""
 
     def __init__(self, routes: Iterable[str]) -> None:
-        self._patterns = []
+        self._patterns: dict[str, re.Pattern[str]] = {}
         for route in routes:
             if not re.fullmatch(r"[A-Z]+ /\S*", route):
                 raise UsageError(f"`joins` takes a list of routes such as 'POST /reservations/{{item}}', not {route!r}")
             literals = re.split(r"\{\w+\}", route)
-            self._patterns.append(re.compile("[^/]+".join(map(re.escape, literals))))
+            self._patterns[route] = re.compile("[^/]+".join(map(re.escape, literals)))
 
     def matches(self, method: str, path: str) -> bool:
-        return any(pattern.fullmatch(f"{method} {path}") for pattern in self._patterns)
+        return self.find(method, path) is not None
+
+    def find(self, method: str, path: str) -> str | None:
+        """Return the first route that matches a request, as it is listed."""
+        return next((route for route, pattern in self._patterns.items() if pattern.fullmatch(f"{method} {path}")), None)
 
 
 class IncomingRequest:
@@ -116,12 +135,18 @@ class IncomingRequest:
     def __init__(
         self, method: str, path: str, headers: Mapping[str, str], *, sees_marks: bool, allows_async: bool
     ) -> None:
-        self.route = f"{method} {path}"
-        """Names the route in error messages. Replace the path with its pattern once that is known."""
+        self.route: str | None = None
+        """Names the route to operators, as in `POST /stock/{sku}`. Set it once the pattern is known.
+
+        The default is the view's name. Never use the request's own path, which may contain personal data.
+        """
+        self.on_response: Callable[[IncomingRequest, Any], Any] | None = None
+        """Gets this request and the result of its view that joins, and returns what to use instead."""
         self.carries_transaction = CONTEXT_HEADER in headers
         self.is_pending = False
         self.has_voted = False
         self._method = method
+        self._path = path
         self._headers = headers
         self._sees_marks = sees_marks
         self._allows_async = allows_async
@@ -154,7 +179,26 @@ class IncomingRequest:
             "https://synod.example/blob/main/coordinator/docs/develop/python/mistakes.md#calling-a-view-that-does-not-join"
         )
         error.status = 400
-        return Verdict([], error)
+        logger.debug("rejecting %s %s: %s", self._method, self._path, error)
+        return Verdict([], error, is_for_transaction=True)
+
+    def after_response(self, work: Hook) -> Hook:
+        """Make work that the framework would run after the response depend on the commit. Call this before `finish`.
+
+        The framework must run the result instead. If the view is part of its caller's transaction, that does nothing,
+        and `work` is an after-commit hook. It then must not suspend if the request `is_blocking`.
+        """
+        scope = self._scope
+        if scope is None or not self.is_pending:
+            return work
+        if scope.kind == "callee":
+            scope.add_hook(work)
+
+        async def run_if_committed() -> None:
+            if scope.progress.outcome == "committed":
+                await work()
+
+        return run_if_committed
 
     @contextlib.contextmanager
     def activate(self) -> Iterator[None]:
@@ -172,6 +216,12 @@ class IncomingRequest:
 
     async def finish(self, status: int, error: Exception | None = None) -> Verdict:
         """Vote, given the status of the application's response, and its exception if it has raised one."""
+        verdict = await self._finish(status, error)
+        # In test mode, a call carries no header.
+        verdict.is_for_transaction = self.carries_transaction or (self._requires_transaction and stand_in() is not None)
+        return verdict
+
+    async def _finish(self, status: int, error: Exception | None) -> Verdict:
         self.is_pending = False
         self.has_voted = True
         self._has_refused |= error is not None
@@ -182,8 +232,14 @@ class IncomingRequest:
             return Verdict([], error if isinstance(error, SynodError) else None)
         if error is None and not self.is_success(status):
             error = SynodError(f"status {status}")
+        if error is None and scope.kind == "callee" and scope.hooks:
+            try:
+                # The framework may have added the first hook after the prepare.
+                waiting_calls.add(scope)
+            except RetryableError as rejection:
+                error = rejection
         if error is not None and status in (502, 503):
-            error = RetryableError(describe(error)["message"])
+            error = RetryableError(quote(error))
         try:
             if error is None and scope.kind == "initiator":
                 await commit(scope)
@@ -260,6 +316,8 @@ class IncomingRequest:
             self._error = SynodError("the view has not finished")
             async with scope.activate():
                 response = await view()
+            if self.on_response:
+                response = self.on_response(self, response)
         except Exception as error:
             self._error = error
             self._has_refused = True
@@ -287,7 +345,9 @@ class IncomingRequest:
         return Scope(agent, channel, "callee", opening)
 
 
-async def join(agent: Agent, options: JoinOptions, view: Callable[[], Awaitable[T]], arguments: Sequence[object]) -> T:
+async def join(
+    agent: Agent, options: JoinOptions, view: Callable[[], Awaitable[T]], name: str, arguments: Sequence[object]
+) -> T:
     outer = ambient_scope()
     if outer and outer.is_route:
         async with require(is_async=isinstance(agent.runtime, Asyncio)).nest():
@@ -298,4 +358,5 @@ async def join(agent: Agent, options: JoinOptions, view: Callable[[], Awaitable[
             "`join` marks one view per request, which must be under a SynodMiddleware; "
             "mark other functions with `transactional`"
         )
+    request.route = request.route or name
     return await request._join(agent, options, view, arguments)

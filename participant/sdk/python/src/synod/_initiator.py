@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 
 from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseconds
 from ._context import in_scope, in_transaction, incoming, require
-from ._database import check_opening
 from ._enlistment import logger
 from ._errors import AbortedError, InDoubtError, RetryableError, SynodError, UsageError, after_step, from_reply
 from ._io import Asyncio
+from ._opening import check_opening
 from ._outcome import Progress
 from ._scope import END_GRACE, Scope
 from ._tracing import trace_headers
@@ -114,7 +114,7 @@ class Initiator:
             labels=self._labels,
             headers=headers,
             skip_visibility_wait=self._skips_visibility_wait or None,
-            route=request.route if request else self._function_name,
+            route=(request and request.route) or self._function_name,
             retries=self._attempt_count,
             previous=self.progress.gtid or None,
             **route_fields,

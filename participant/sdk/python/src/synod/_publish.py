@@ -15,6 +15,10 @@ from ._hints import send_hint
 from ._stand_in import StandIn
 from ._tracing import trace_headers
 
+# MySQL's drivers put each value in the statement's text. They escape it for the SQL mode that the server has last
+# reported, which can be out of date after a stored routine. Base64 needs no escaping.
+_MYSQL_TEXT = "CONVERT(FROM_BASE64({}) USING utf8mb4)"
+
 
 class PublishManyOptions(TypedDict, total=False):
     encoder: type[json.JSONEncoder]
@@ -64,11 +68,11 @@ class Publication:
     def statement(self, engine: EngineName, placeholder: str) -> tuple[str, dict[str, Any]]:
         """Return the SQL and its parameters. `placeholder` formats a parameter's name for the driver."""
         if len(self._messages) == 1:
-            return publish_statement(engine, placeholder, *self._messages[0])
+            return _single_statement(engine, placeholder, *self._messages[0])
         name = placeholder.format("messages")
         values = {"messages": json.dumps([_array_element(*message) for message in self._messages])}
         if engine == "mysql":
-            return f"CALL synod_publish_many({name})", values
+            return f"CALL synod_publish_many({_MYSQL_TEXT.format(name)})", {"messages": _base64(values["messages"])}
         _, _, options = self._messages[0]
         return f"SELECT {_quoted_schema(options)}.publish_many(CAST(CAST({name} AS text) AS jsonb))", values
 
@@ -132,13 +136,12 @@ def encode_key(options: PublishOptions) -> str | None:
     return str(key, "utf-8") if isinstance(key, bytes | bytearray | memoryview) else str(key)
 
 
-def publish_statement(
+def _single_statement(
     engine: EngineName, placeholder: str, topic: str, body: object, options: PublishOptions
 ) -> tuple[str, dict[str, Any]]:
-    """Like `Publication.statement`, for one message."""
     data, headers = encode_message(body, options)
     due = options.get("deliver_at")
-    values = {
+    values: dict[str, Any] = {
         "topic": topic,
         # aiomysql 0.3 cannot send bytes with PyMySQL 1.2.
         "body": data.hex() if engine == "mysql" else data,
@@ -148,7 +151,9 @@ def publish_statement(
     }
     names = [placeholder.format(name) for name in values]
     if engine == "mysql":
-        return "CALL synod_publish({}, UNHEX({}), {}, {}, {})".format(*names), values
+        encoded = {name: _base64(values[name]) for name in ("topic", "key", "headers")}
+        template = f"CALL synod_publish({_MYSQL_TEXT}, UNHEX({{}}), {_MYSQL_TEXT}, {_MYSQL_TEXT}, {{}})"
+        return template.format(*names), values | encoded
     types = ("text", "bytea", "text", "jsonb", "timestamptz")
     arguments = ", ".join(f"CAST({name} AS {type})" for name, type in zip(names, types, strict=True))
     return f"SELECT {_quoted_schema(options)}.publish({arguments})", values
@@ -165,6 +170,10 @@ def _array_element(topic: str, body: object, options: PublishOptions) -> dict[st
     if "deliver_at" in options:
         element["deliver_at"] = _naive_utc(options["deliver_at"]).isoformat(" ", "microseconds")
     return element
+
+
+def _base64(text: str | None) -> str | None:
+    return None if text is None else base64.b64encode(text.encode()).decode()
 
 
 def _check_keywords(options: Mapping[str, object], known: frozenset[str]) -> None:

@@ -12,15 +12,18 @@ from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseco
 from ._context import Membership, membership, setting, suspended
 from ._database import Branch, Database, Hook, outside, registered_databases
 from ._enlistment import Enlistment, logger
-from ._errors import AbortedError, DeadlineExceededError, RetryableError, UsageError, describe, from_reply
+from ._errors import AbortedError, DeadlineExceededError, RetryableError, UsageError, describe, from_reply, quote
 from ._hooks import waiting_calls
 from ._io import Asyncio
 from ._outcome import Progress
 from ._pool_wait import Connect, PoolWait
+from ._savepoints import Effect, SavepointLog
 from ._slots import Slot, Slots
 
 # After the deadline, the agent may still wait 15 s for an outcome.
 END_GRACE = 20.0
+# After the outcome, an initiator's agent may wait this long for the commits of all branches.
+VISIBILITY_WAIT = 10.0
 # How long the scripts in the reply that opens a scope can be used, since their timeouts are relative.
 OFFER_LIFETIME = 1.0
 
@@ -52,13 +55,13 @@ class Scope:
         # Whether a view with `join` has opened this scope. It is an initiator if the request carries no transaction.
         self.is_route = False
         self.is_rollback_only = False
-        self.hooks: list[Hook] = []
+        self.savepoints = SavepointLog(self.prevent_commit)
+        self._hooks: list[tuple[Hook, Effect]] = []
         self.deferred_operations: dict[Database[Any], list[Any]] = {}
         # The ORM objects that a retry has created, by id. Holding them keeps the ids from being reused.
         self.created_objects: dict[int, object] = {}
         # A ticket for each piece of work that was passed to `share` and has not finished.
         self.shared_work: set[object] = set()
-        self.share_count = 0
         # The scopes in whose `outside` this one has begun, possibly in another task.
         self._ancestors: weakref.WeakSet[Scope] = weakref.WeakSet()
         if parent := suspended.get():
@@ -104,6 +107,14 @@ class Scope:
     def has_rollback_only_branch(self) -> bool:
         return any(enlistment.branch.is_rollback_only for enlistment in self._enlisted.values())
 
+    @property
+    def hooks(self) -> list[Hook]:
+        """The after-commit hooks that no savepoint's rollback has dropped."""
+        return [hook for hook, effect in self._hooks if not effect.is_abandoned]
+
+    def add_hook(self, hook: Hook) -> None:
+        self._hooks.append((hook, self.savepoints.record("hooks")))
+
     def has_branch_in(self, database: Database[Any]) -> bool:
         return database in self._enlisted
 
@@ -141,7 +152,6 @@ class Scope:
     def add_shared_work(self) -> object:
         ticket = object()
         self.shared_work.add(ticket)
-        self.share_count += 1
         return ticket
 
     async def request(self, op: str, /, **fields: Any) -> Reply:
@@ -157,7 +167,18 @@ class Scope:
         async with self._request_lock:
             # The agent must check each later branch against those of this call.
             self._offers = {}
-            return await self._send("call", method=method, target=f"{method} {url}", branches=self._branch_reports)
+            reply = await self._send("call", method=method, target=f"{method} {url}", branches=self._branch_reports)
+        self.savepoints.record("calls", reply["call"])
+        return reply
+
+    async def lock(self, name: str) -> int:
+        async with self._request_lock:
+            unused = {each.database for each in self._enlisted.values() if not each.may_have_statements}
+            branches = {
+                database: report | {"has_statements": database not in unused}
+                for database, report in self._branch_reports.items()
+            }
+            return int((await self._send("lock", name=name, branches=branches))["token"])
 
     async def set_key(self, key: str) -> None:
         async with self._request_lock:
@@ -257,6 +278,7 @@ class Scope:
         try:
             scripts = scripts or await self._take_scripts(database)
             enlistment.database = scripts["database"]
+            enlistment.branch._database = database
             if scripts["engine"] != enlistment.branch.engine:
                 raise UsageError(f"the connection is to {enlistment.branch.engine}, the agent's to {scripts['engine']}")
             await enlistment.begin(scripts)
@@ -325,7 +347,7 @@ class Scope:
                 self._unsettled = list(self._enlisted.values())
                 await self.agent.runtime.run_each(self._end_branch, self._unsettled)
             await self.close_branches()
-            await self.channel.after_prepare()
+            await self.channel.after_prepare(self.savepoints.undone())
         except BaseException:
             self.settle(aborted=True)
             raise
@@ -346,7 +368,8 @@ class Scope:
         # An ORM's last listeners may still enlist another database, make a call, or fail the scope.
         finished_count = 0
         while finished_count < len(self._enlisted):
-            self.hooks.extend(await list(self._enlisted.values())[finished_count].branch.finish())
+            for hook in await list(self._enlisted.values())[finished_count].branch.finish():
+                self.add_hook(hook)
             finished_count += 1
         if output is not None:
             for enlistment in self._enlisted.values():
@@ -363,7 +386,7 @@ class Scope:
         if self.shared_work:
             raise UsageError("work that was passed to `share` is still running; wait for it before the scope ends")
         if self._failure is not None:
-            raise UsageError(f"an earlier error was ignored: {describe(self._failure)['message']}") from self._failure
+            raise UsageError(f"an earlier error was ignored: {quote(self._failure)}") from self._failure
         if any(enlistment.branch.has_open_savepoint for enlistment in self._enlisted.values()):
             raise UsageError("a local transaction was left open; commit it or roll it back before the scope ends")
 
@@ -411,10 +434,12 @@ class Scope:
     async def end(self, error: BaseException | None = None, *, asks_for_job: bool = False) -> Reply:
         """Report the result to the agent, and return its reply, which may be an error or a worker's next job."""
         self.is_open = False
-        timeout = self.remaining + END_GRACE if error is None else TIMEOUT * 2
+        timeout = self.remaining + END_GRACE + VISIBILITY_WAIT if error is None else TIMEOUT * 2
         fields: dict[str, Any] = {"error": None if error is None else self._enlist_failure or describe(error)}
         if self.kind in ("initiator", "callee", "consumer"):
             fields["branches"] = self._branch_reports
+        if self.kind in ("initiator", "callee") and (undone := self.savepoints.undone()):
+            fields["undone"] = undone
         if asks_for_job:
             fields["next"] = True
         if self.kind == "callee" and self.hooks and error is None:

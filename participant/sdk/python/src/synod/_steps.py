@@ -8,9 +8,10 @@ from typing import Any, Generic, Literal, TypeVar
 
 from ._agent import Agent, AgentLostError, Reply, to_milliseconds
 from ._context import ambient_scope, require
-from ._database import check_opening, outside
+from ._database import outside
 from ._errors import AbortedError, UsageError, describe, from_reply, in_doubt_from_reply
 from ._io import run
+from ._opening import check_opening
 from ._scope import Scope, choose_error
 
 Input = TypeVar("Input")
@@ -57,6 +58,7 @@ class _BaseStep:
         encoded_input = to_json(input)
         scope.ran_step = True
         step = await scope.request("try", database=self._database, step=self.name, input=encoded_input)
+        scope.savepoints.record("steps", step["id"])
         try:
             # The try's effects must survive an abort, so that the cancel finds them.
             with outside():

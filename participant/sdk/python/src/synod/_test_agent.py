@@ -164,7 +164,14 @@ class MemoryChannel(Channel):
         self._completions.append(complete_once)
         return complete_once
 
-    async def after_prepare(self) -> None:
+    async def after_prepare(self, undone: Reply) -> None:
+        # Only a real agent learns whether a call has written.
+        if undone.keys() & {"steps", "databases"}:
+            message = (
+                "a savepoint was rolled back, but it contained a step or a write to another database, which would "
+                "commit; move that work out of the savepoint, or let the error abort the transaction"
+            )
+            self._failures["undone"] = _failure(message)
         # A route's outcome also depends on the status of its response.
         if "mode" not in self._opening:
             await self._decide(None)

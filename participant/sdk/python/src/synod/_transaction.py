@@ -150,14 +150,17 @@ class Transaction(_BaseTransaction):
         """Run `hook` at most once, outside any scope, if the transaction commits. Its exception is only logged.
 
         In a called service, it runs in the background once that service's branches have committed. It is lost if the
-        process dies. The rollback of a savepoint does not remove it.
+        process dies. The rollback of a savepoint around this call drops it.
         """
         self._scope.check_open()
-        self._scope.hooks.append(lambda: invoke(hook))
+        self._scope.add_hook(lambda: invoke(hook))
 
     def lock(self, name: str) -> int:
-        """Wait for a lock, and return its fencing token. The transaction commits only while it is held."""
-        return int(run(self._scope.request("lock", name=name))["token"])
+        """Wait for a lock, and return its fencing token. The transaction commits only while it is held.
+
+        Take it before the first statement. Above READ COMMITTED, it fails if a branch may already have a snapshot.
+        """
+        return run(self._scope.lock(name))
 
     @contextlib.contextmanager
     def call(
@@ -192,10 +195,10 @@ class AsyncTransaction(_BaseTransaction):
 
     def after_commit(self, hook: Callable[[], Awaitable[object]]) -> None:
         self._scope.check_open()
-        self._scope.hooks.append(lambda: invoke_async(hook))
+        self._scope.add_hook(lambda: invoke_async(hook))
 
     async def lock(self, name: str) -> int:
-        return int((await self._scope.request("lock", name=name))["token"])
+        return await self._scope.lock(name)
 
     @contextlib.asynccontextmanager
     async def call(

@@ -8,9 +8,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 from ._agent import POLL_TIMEOUT, RECONNECT_DELAY, Agent, Channel, Reply, to_milliseconds
-from ._database import check_opening
 from ._enlistment import logger
 from ._errors import SynodError
+from ._opening import check_opening
 from ._scope import Kind, Scope
 from ._tracing import continue_trace
 

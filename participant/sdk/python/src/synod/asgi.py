@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import copy
+import functools
 import logging
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, MutableMapping
@@ -53,6 +55,9 @@ class SynodMiddleware:
         request = IncomingRequest(
             scope["method"], scope["path"], headers, sees_marks=callable(self._joins), allows_async=True
         )
+        request.on_response = functools.partial(_defer_background_tasks, _running_loop())
+        if isinstance(self._joins, RouteList):
+            request.route = self._joins.find(scope["method"], _path_in_application(scope))
         if request.carries_transaction and not self._route_joins(scope):
             return await _send_problem(send, request.rejection())
         with request.activate():
@@ -61,7 +66,7 @@ class SynodMiddleware:
 
     def _route_joins(self, scope: _Message) -> bool:
         if isinstance(self._joins, RouteList):
-            return self._joins.matches(scope["method"], scope["path"].removeprefix(scope.get("root_path", "")))
+            return self._joins.matches(scope["method"], _path_in_application(scope))
         return self._joins(scope)
 
     async def _handle(self, request: IncomingRequest, scope: _Message, receive: _Receive, send: _Send) -> None:
@@ -97,6 +102,38 @@ class SynodMiddleware:
                 await _send_problem(send, verdict)
             if verdict.error is None:
                 raise
+
+
+def _path_in_application(scope: _Message) -> str:
+    return str(scope["path"].removeprefix(scope.get("root_path", "")))
+
+
+def _defer_background_tasks(loop: asyncio.AbstractEventLoop | None, request: IncomingRequest, response: Any) -> Any:
+    """Make the background tasks of a Starlette response depend on the commit."""
+    background = getattr(response, "background", None) if callable(response) else None
+    if not callable(background):
+        return response
+
+    async def run_in_loop() -> None:
+        if loop is None or _running_loop() is loop:
+            await background()
+        elif loop.is_closed():
+            # A test client has a loop for each request.
+            asyncio.run(background())
+        else:
+            asyncio.run_coroutine_threadsafe(background(), loop).result()
+
+    # A view may return the same object each time.
+    response = copy.copy(response)
+    response.background = request.after_response(run_in_loop)
+    return response
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
 
 
 @contextlib.asynccontextmanager

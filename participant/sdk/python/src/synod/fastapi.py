@@ -41,7 +41,8 @@ class SynodRoute(fastapi.routing.APIRoute):
     """Extends the scope of a view that is marked with `transactional` or `join`. Other views are unaffected.
 
     The scope covers the dependencies, including their code after `yield`, the view and the serialization. It ends
-    before the response is sent, so background tasks run outside it. A status of 400 or above aborts the transaction.
+    before the response is sent, so background tasks run outside it; with `join`, only after the commit.
+    A status of 400 or above aborts the transaction.
     `labels` gets the path parameters, because the view's arguments do not exist yet when the transaction begins.
     """
 

@@ -40,6 +40,7 @@ class SynodMiddleware(wsgi.SynodMiddleware):
         self._allow_unrouted_joins = allow_unrouted_joins
         self._has_checked_views = False
         flask.request_started.connect(_record_route, app)
+        flask.request_finished.connect(_defer_close_callbacks, app)
         flask.got_request_exception.connect(_record_exception, app)
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
@@ -63,6 +64,13 @@ def _record_route(app: flask.Flask, **_: object) -> None:
     incoming = current_owner()
     if isinstance(incoming, IncomingRequest) and flask.request.url_rule:
         incoming.route = f"{flask.request.method} {flask.request.url_rule.rule}"
+
+
+def _defer_close_callbacks(app: flask.Flask, response: Response, **_: object) -> None:
+    """Cover the callbacks that `after_this_request` and `after_request` have added since the view."""
+    incoming = current_owner()
+    if isinstance(incoming, IncomingRequest):
+        wsgi.defer_close_callbacks(incoming, response)
 
 
 def _record_exception(app: flask.Flask, exception: Exception, **_: object) -> None:

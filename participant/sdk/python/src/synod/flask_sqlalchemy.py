@@ -27,6 +27,11 @@ __all__ = ["register"]
 _VERSION = version("flask-sqlalchemy")
 require_version("Flask-SQLAlchemy", _VERSION, minimum=(3, 1))
 
+_UNCOMMITTED = (
+    "`db.session` has uncommitted changes at the end of the scope, which Flask-SQLAlchemy would discard; call "
+    "`db.session.commit()` to keep them, or `db.session.rollback()` and return an error to abort the transaction"
+)
+
 
 def register(db: SQLAlchemy, app: flask.Flask, *, database: str | None = None) -> None:
     """Register an application's default engine, once, after `db.init_app(app)`.
@@ -60,6 +65,7 @@ class _SessionRegistry(ScopedRegistry[Any]):
         if not in_scope():
             return self._local()
         session = sqlalchemy.enlist(self._db.engine, class_=self._create_session)
+        sqlalchemy.require_commit(session, _UNCOMMITTED)
         # This makes `remove` close the session, which fails the scope if that would discard changes.
         super().set(session)
         return session

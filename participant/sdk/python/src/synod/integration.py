@@ -13,13 +13,16 @@ Blocking and async libraries share these interfaces. With a `synod.Client` their
 
 from ._context import current_owner, in_transaction, lend_scope
 from ._database import Branch, Database, EngineName, Hook, check_object_saved, on_object_created, reject_in_scope
+from ._guard import claim_connection
 from ._hooks import wait_for_hooks
 from ._incoming import CONTEXT_HEADER, REQUEST_HEADERS, IncomingRequest, RouteList, Verdict
 from ._io import run as run_blocking
 from ._marks import ViewMark, check_views, mark_of
 from ._patching import wrap_method
-from ._publish import Publication, PublishManyOptions, PublishOptions, publish_statement
+from ._publish import Publication, PublishManyOptions, PublishOptions
 from ._responses import add_status_reader
+from ._savepoints import Savepoint, watch_savepoints
+from ._sql import may_write
 from ._stand_in import StandIn, stand_in
 from ._versions import require_interfaces, require_tested_version, require_version
 
@@ -35,18 +38,20 @@ __all__ = [
     "PublishManyOptions",
     "PublishOptions",
     "RouteList",
+    "Savepoint",
     "StandIn",
     "Verdict",
     "ViewMark",
     "add_status_reader",
     "check_object_saved",
     "check_views",
+    "claim_connection",
     "current_owner",
     "in_transaction",
     "lend_scope",
     "mark_of",
+    "may_write",
     "on_object_created",
-    "publish_statement",
     "reject_in_scope",
     "require_interfaces",
     "require_tested_version",
@@ -54,5 +59,6 @@ __all__ = [
     "run_blocking",
     "stand_in",
     "wait_for_hooks",
+    "watch_savepoints",
     "wrap_method",
 ]

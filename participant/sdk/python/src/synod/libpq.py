@@ -11,7 +11,7 @@ from psycopg import AsyncConnection, Connection, errors, generators
 from psycopg.abc import PQGen
 from psycopg.pq import ExecStatus, TransactionStatus
 
-from .integration import require_interfaces, require_tested_version, require_version
+from .integration import claim_connection, require_interfaces, require_tested_version, require_version
 
 __all__ = ["begin_statements", "check_version", "run_script"]
 
@@ -44,6 +44,7 @@ def begin_statements(conn: AnyConnection) -> list[str]:
 
 async def run_script(conn: AnyConnection, sql: str) -> str | None:
     """Implement `Branch.run`."""
+    claim_connection(conn)
     operation = _execute(conn, sql)
     if isinstance(conn, AsyncConnection):
         return await conn.wait(operation)

@@ -21,6 +21,7 @@ from .integration import (
     PublishManyOptions,
     PublishOptions,
     StandIn,
+    claim_connection,
     reject_in_scope,
     run_blocking,
     stand_in,
@@ -144,6 +145,7 @@ class _RegisteredPool(Database["_PsycopgBranch"]):
 
     def __init__(self, pool: Any, name: str | None) -> None:
         super().__init__(name, max_connections=pool.max_size or None, is_async=isinstance(pool, AsyncConnectionPool))
+        self._connections: weakref.WeakSet[object] = weakref.WeakSet()
         wrap_method(pool, "getconn", self._async_get if self.is_async else self._get)
         wrap_method(pool, "putconn", self._put)
 
@@ -153,6 +155,10 @@ class _RegisteredPool(Database["_PsycopgBranch"]):
         if not isinstance(target, AsyncConnection if self.is_async else Connection):
             raise UsageError(f"`redirect` takes a connection in place of a pool, not a {type(target).__name__}")
         return True
+
+    def has_lent_to_application(self, connection: object) -> bool:
+        replacement = stand_in()
+        return connection in self._connections and not (replacement and replacement.redirection(self) is connection)
 
     def _get(self, getconn: Callable[..., Any], timeout: float | None = None) -> Any:
         self.check_unenlisted()
@@ -179,6 +185,7 @@ class _RegisteredPool(Database["_PsycopgBranch"]):
                 return type(conn).wait(conn, *args, **kwargs)
 
         conn.wait = wait
+        self._connections.add(conn)
         _database_names[conn] = self.name
         return conn
 
@@ -290,6 +297,7 @@ class _LocalBranch(_PsycopgBranch):
         return cls(pool, await _maybe_await(pool.getconn(min(timeout, pool.timeout))), stand_in, is_pooled=True)
 
     async def begin(self) -> list[str]:
+        claim_connection(self.conn)
         if not self._is_pooled:
             # Without autocommit, this begins the transaction that the test will roll back, if it has not begun yet.
             await _maybe_await(self.conn.execute("SELECT 1"))

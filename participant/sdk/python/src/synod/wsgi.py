@@ -2,15 +2,17 @@
 
 import logging
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, TypeVar
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from . import UsageError
 from .integration import CONTEXT_HEADER, REQUEST_HEADERS, IncomingRequest, RouteList, Verdict, run_blocking
 
-__all__ = ["EXCEPTION_KEY", "SynodMiddleware"]
+__all__ = ["EXCEPTION_KEY", "SynodMiddleware", "defer_close_callbacks"]
 
 logger = logging.getLogger("synod")
+
+T = TypeVar("T")
 
 EXCEPTION_KEY = "synod.exception"
 """If a framework turns an unhandled exception into a 500, store the exception in the environment under this key."""
@@ -36,6 +38,9 @@ class SynodMiddleware:
         request = IncomingRequest(
             environ["REQUEST_METHOD"], path, headers, sees_marks=callable(self._joins), allows_async=False
         )
+        if isinstance(self._joins, RouteList):
+            request.route = self._joins.find(environ["REQUEST_METHOD"], path)
+        request.on_response = defer_close_callbacks
         if request.carries_transaction and not self._route_joins(environ):
             return _send_problem(start_response, request.rejection())
         with request.activate():
@@ -81,6 +86,31 @@ class SynodMiddleware:
                 raise
             logger.warning("responding with status %d", verdict.error.status, exc_info=True)
         return _send_problem(start_response, verdict)
+
+
+def defer_close_callbacks(request: IncomingRequest, result: T) -> T:
+    """Make the functions that a view has passed to Werkzeug's `call_on_close` depend on the commit."""
+    response = result[0] if isinstance(result, tuple) and result else result
+    # Werkzeug has no public way to list them.
+    callbacks = getattr(response, "__dict__", {}).get("_on_close", [])
+    for index, callback in enumerate(callbacks):
+        if request.is_pending and not isinstance(callback, _DeferredCallback):
+            callbacks[index] = _DeferredCallback(request, callback)
+    return result
+
+
+class _DeferredCallback:
+    def __init__(self, request: IncomingRequest, callback: Callable[[], object]) -> None:
+        async def work() -> None:
+            callback()
+
+        self._replacement = request.after_response(work)
+
+    def __call__(self) -> None:
+        run_blocking(self._run())
+
+    async def _run(self) -> None:
+        await self._replacement()
 
 
 def _send_problem(start_response: StartResponse, verdict: Verdict) -> list[bytes]:

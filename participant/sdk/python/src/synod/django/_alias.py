@@ -7,13 +7,13 @@ A branch keeps the transaction's other branches out of its database, and must fo
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import Error, connections
 from django.db.transaction import Atomic
 
 from .. import Transaction, UsageError, in_scope
-from ..integration import Database, run_blocking, stand_in, wrap_method
+from ..integration import Database, Savepoint, run_blocking, stand_in, wrap_method
 from ._branch import OPEN_BLOCK, OTHER_THREAD, DjangoBranch, branch_of, check_no_transaction
 from ._test_adapter import LocalBranch
 
@@ -30,6 +30,11 @@ local_aliases: dict[str, "LocalAlias"] = {}
 
 # The seconds for which the caller, if it is opening a branch, may wait for a connection.
 _checkout_timeout: ContextVar[float | None] = ContextVar("checkout_timeout", default=None)
+
+
+class _DeferredBlock(NamedTuple):
+    block: Atomic
+    savepoint: Savepoint
 
 
 class RegisteredAlias(Database[DjangoBranch]):
@@ -56,20 +61,26 @@ class RegisteredAlias(Database[DjangoBranch]):
             return False
         # This raises if the scope has ended, or if the caller is not part of it.
         Transaction.current()
-        deferred.append(operation)
+        if isinstance(operation, Atomic):
+            deferred.append(_DeferredBlock(operation, self.begin_savepoint()))
+        else:
+            deferred.append(operation)
         return True
 
     def leave_deferred_block(self, *, failed: bool) -> bool:
         """Leave the innermost `atomic` block, and return true, if that block is still deferred."""
         deferred = self.deferred_operations() or []
-        starts = [index for index, operation in enumerate(deferred) if isinstance(operation, Atomic)]
+        starts = [index for index, operation in enumerate(deferred) if isinstance(operation, _DeferredBlock)]
         if not starts:
             return False
+        savepoint = deferred[starts[-1]].savepoint
         if failed:
+            savepoint.roll_back()
             # The later operations are the block's hooks.
             del deferred[starts[-1] :]
         else:
             del deferred[starts[-1]]
+        savepoint.release()
         return True
 
     def check_work(self, arguments: Sequence[object]) -> None:
@@ -79,7 +90,7 @@ class RegisteredAlias(Database[DjangoBranch]):
             self.enlist_implicitly()
         while deferred:
             operation = deferred.pop(0)
-            if isinstance(operation, Atomic):
+            if isinstance(operation, _DeferredBlock):
                 raise UsageError(OPEN_BLOCK)
             Transaction.current().after_commit(operation)
 
@@ -106,8 +117,9 @@ class RegisteredAlias(Database[DjangoBranch]):
             branch.reject(OTHER_THREAD)
         deferred = self.deferred_operations()
         while deferred:
-            if isinstance(deferred[0], Atomic):
-                deferred[0].__enter__()
+            if isinstance(deferred[0], _DeferredBlock):
+                deferred[0].block.__enter__()
+                branch.earlier_savepoints[connection.savepoint_ids[-1]] = deferred[0].savepoint
             else:
                 connection.on_commit(deferred[0])
             del deferred[0]
@@ -169,6 +181,11 @@ class LocalAlias(Database[Any]):
         # With this setting, Django's own block encloses every view.
         if not connection.settings_dict["ATOMIC_REQUESTS"]:
             check_no_transaction(connection)
+
+    def is_local(self, connection: object) -> bool:
+        own = connections[self._alias].connection
+        # A tracer may have wrapped the connection.
+        return getattr(own, "__wrapped__", own) is connection
 
     def suspend(self) -> contextlib.AbstractContextManager[None]:
         # Django closes connections at the end of a request, but a callee's hooks run after that.

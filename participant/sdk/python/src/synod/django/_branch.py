@@ -10,7 +10,7 @@ from django.db import transaction
 from django.db.models import Model
 
 from .. import UsageError
-from ..integration import Branch, EngineName, Hook, stand_in
+from ..integration import Branch, EngineName, Hook, Savepoint, stand_in
 
 OPEN_BLOCK = "an `atomic` block was left open; leave it before the scope ends"
 OTHER_THREAD = (
@@ -49,6 +49,8 @@ class DjangoBranch(Branch):
         # After the scope, a cursor would write on its own, or in the transaction of the connection's next borrower.
         self._cursors: weakref.WeakSet[Any] = weakref.WeakSet()
         self._identities: list[_Identity] = []
+        # By their ids, the savepoints whose `atomic` blocks were entered before the branch began.
+        self.earlier_savepoints: dict[str, Savepoint] = {}
         # In test mode, the test's savepoints and the branch's own precede those of the work.
         self._outer_savepoint_count = len(connection.savepoint_ids)
         self._attach()

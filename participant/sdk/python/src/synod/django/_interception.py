@@ -14,7 +14,14 @@ from django.db.models.base import ModelState
 from django.db.models.deletion import Collector
 
 from .. import in_scope
-from ..integration import check_object_saved, on_object_created, require_interfaces, require_tested_version, wrap_method
+from ..integration import (
+    check_object_saved,
+    on_object_created,
+    require_interfaces,
+    require_tested_version,
+    watch_savepoints,
+    wrap_method,
+)
 from ._alias import registered_aliases
 from ._branch import DjangoBranch, branch_of
 
@@ -50,6 +57,7 @@ def intercept(connection: Any) -> None:
     _intercept_backend(connection.__class__)
     _intercept_on_commit(connection.__class__)
     _intercept_set_rollback(connection.__class__)
+    _intercept_savepoints(connection.__class__)
     _intercept_connect(connection.__class__)
     if connection.vendor == "postgresql":
         _intercept_debug_copy()
@@ -101,12 +109,46 @@ def _intercept_atomic() -> None:
 @functools.cache
 def _intercept_on_commit(backend: Any) -> None:
     def add_or_defer(on_commit: Callable[..., None], connection: Any, func: Any, robust: bool = False) -> None:
+        # A deferred hook comes here again when the branch begins, which may be in a later savepoint.
+        if callable(func) and in_scope() and not hasattr(func, "_synod_is_watched"):
+            func = _dropped_with_savepoints(func)
         # Django reports a hook that is not callable.
         if not (callable(func) and _defer(connection, func)):
             _before_use(connection)
             on_commit(connection, func, robust)
 
     wrap_method(backend, "on_commit", add_or_defer)
+
+
+def _dropped_with_savepoints(hook: Callable[[], object]) -> Callable[[], None]:
+    """Django drops a hook only with the savepoints of the hook's own database."""
+    is_dropped = watch_savepoints()
+
+    @functools.wraps(hook)
+    def run_unless_dropped() -> None:
+        if not is_dropped():
+            hook()
+
+    vars(run_unless_dropped)["_synod_is_watched"] = True
+    return run_unless_dropped
+
+
+@functools.cache
+def _intercept_savepoints(backend: Any) -> None:
+    """Report the end of a deferred block. The branch finds all other savepoints in their SQL."""
+
+    def roll_back(method: Callable[..., None], connection: Any, sid: str) -> None:
+        if (branch := branch_of(connection)) and sid in branch.earlier_savepoints:
+            branch.earlier_savepoints[sid].roll_back()
+        method(connection, sid)
+
+    def release(method: Callable[..., None], connection: Any, sid: str) -> None:
+        method(connection, sid)
+        if (branch := branch_of(connection)) and sid in branch.earlier_savepoints:
+            branch.earlier_savepoints.pop(sid).release()
+
+    wrap_method(backend, "savepoint_rollback", roll_back)
+    wrap_method(backend, "savepoint_commit", release)
 
 
 @functools.cache

@@ -6,7 +6,7 @@ from typing import Any
 
 from django.db import transaction
 
-from ..integration import Hook, StandIn, wrap_method
+from ..integration import Hook, StandIn, claim_connection, wrap_method
 from ._branch import DjangoBranch
 
 
@@ -40,6 +40,7 @@ class LocalBranch(DjangoBranch):
             yield
 
     async def begin(self) -> list[str]:
+        claim_connection(self._driver)
         return []
 
     async def run(self, sql: str, *, timeout: float | None) -> None:

@@ -16,7 +16,7 @@ from .. import OutgoingMessage, UsageError
 from ..integration import Publication, PublishManyOptions, PublishOptions, reject_in_scope, run_blocking, stand_in
 from ._branch import branch_of
 from ._drivers import engine_name
-from ._engine import RegisteredEngine, before_detached_change, database_of
+from ._engine import RegisteredEngine, before_detached_change, database_of, require_commit
 from ._test_adapter import blocking_side, undo_on_rollback
 
 # SQLAlchemy's asyncio extension needs greenlet, which is optional.
@@ -32,6 +32,7 @@ __all__ = [
     "publish",
     "publish_many",
     "register",
+    "require_commit",
 ]
 
 S = TypeVar("S", bound=Session)
@@ -158,6 +159,7 @@ def _publish(session: object, publication: Publication) -> None:
     connection = session if isinstance(session, Connection) else session.connection()
     if branch := branch_of(connection):
         branch.has_uncommitted_writes = True
+        branch.on_write()
     else:
         reject_in_scope(f"a {type(session).__name__} was given to `publish`")
     if replacement:

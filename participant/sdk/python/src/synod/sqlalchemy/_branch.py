@@ -1,7 +1,6 @@
 """A branch whose handle is a session of the application's own class."""
 
 import contextlib
-import re
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal, Self, TypeVar, cast
@@ -11,12 +10,10 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.exc import ObjectDeletedError
 
 from .. import UsageError
-from ..integration import Branch, EngineName, Hook, check_object_saved
+from ..integration import Branch, EngineName, Hook, check_object_saved, claim_connection, may_write, watch_savepoints
 from ._drivers import Driver, MySqlDriver, driver_for, engine_name
 
 T = TypeVar("T")
-
-_WRITES_NOTHING = re.compile(r"[\s(]*(SELECT|SHOW|SET|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE)
 
 ENDED = "the work ended the transaction of its enlisted session; to undo only a part of it, use `begin_nested`"
 
@@ -43,9 +40,13 @@ class SessionBranch(Branch):
         self.handle: Any = None
         # Whether the application has written since it last called `commit`.
         self.has_uncommitted_writes = False
+        # If it is set, the scope fails with this message unless the application has called `commit`.
+        self.uncommitted_error: str | None = None
         self.is_finishing = False
+        # For each open savepoint, the value of `has_uncommitted_writes` when it began.
+        self._had_uncommitted_writes: list[bool] = []
         self._has_begun = False
-        self._after_commit: Any = ()
+        self._after_commit = _DeferredListeners(())
 
     @classmethod
     async def open(cls, bind: Any, factory: Any) -> Self:
@@ -82,10 +83,20 @@ class SessionBranch(Branch):
 
     async def finish(self) -> list[Hook]:
         await self._call(self._finish)
-        return [partial(self._call, listener, self._session) for listener in self._after_commit]
+        return [partial(self._call, listener, self._session) for listener in self._after_commit.due()]
 
     async def close(self, *, failed: bool) -> None:
         await self._call(self._close, failed)
+
+    def on_savepoint_begin(self) -> None:
+        self._had_uncommitted_writes.append(self.has_uncommitted_writes)
+        super().on_savepoint_begin()
+
+    def on_savepoint_end(self, *, rolled_back: bool) -> None:
+        had_uncommitted_writes = self._had_uncommitted_writes.pop()
+        if rolled_back:
+            self.has_uncommitted_writes &= had_uncommitted_writes
+        super().on_savepoint_end(rolled_back=rolled_back)
 
     def settle(self, *, aborted: bool) -> None:
         if aborted:
@@ -139,14 +150,16 @@ class SessionBranch(Branch):
         }
 
     def _begin_session(self) -> None:
+        claim_connection(self._connection)
+        claim_connection(self._connection.connection.driver_connection)
         session = self._session
         self._root = session.begin()
         event.listen(session, "after_begin", self._reject_other_connection)
         session.connection()
         event.listen(session, "before_commit", self._before_commit)
         # No public interface defers these listeners. They would also fire for each savepoint.
-        self._after_commit = session.dispatch.after_commit.for_modify(session.dispatch)
-        session.dispatch.after_commit = _DeferredListeners(self._after_commit)  # type: ignore[attr-defined]
+        self._after_commit = _DeferredListeners(session.dispatch.after_commit.for_modify(session.dispatch))
+        session.dispatch.after_commit = self._after_commit  # type: ignore[attr-defined]
         _SessionOverrides(self, session).install()
 
     def _flush(self) -> None:
@@ -171,6 +184,8 @@ class SessionBranch(Branch):
     def _finish(self) -> None:
         if self._session.get_transaction() is not self._root or not self._root.is_active:
             raise UsageError(ENDED)
+        if self.uncommitted_error and self.has_uncommitted_writes:
+            raise UsageError(self.uncommitted_error)
         self.is_finishing = True
         # This is the first half of `commit`: its listeners and last flushes. The session then rejects statements.
         self._root._prepare_impl()
@@ -201,8 +216,7 @@ class SessionBranch(Branch):
     def _after_statement(
         self, connection: Connection, cursor: Any, statement: str, parameters: object, context: Any, executemany: bool
     ) -> None:
-        construct = getattr(getattr(context, "compiled", None), "statement", None)
-        if getattr(construct, "is_select", False) or _WRITES_NOTHING.match(statement):
+        if not may_write(statement):
             return
         self.has_uncommitted_writes = True
         if self.engine == "mysql" and not connection.dialect.is_async and cursor.description:
@@ -323,6 +337,32 @@ class _DeferredListeners:
 
     def __init__(self, listeners: Any) -> None:
         self._listeners = listeners
+        # For each function that the work has added, its listener, and whether each addition has been rolled back.
+        self._additions: dict[object, tuple[object, list[Callable[[], bool]]]] = {}
+
+    def due(self) -> list[Any]:
+        """Return the listeners, apart from those that were added only in savepoints that have been rolled back."""
+        dropped = [listener for listener, checks in self._additions.values() if all(check() for check in checks)]
+        return [listener for listener in self._listeners if listener not in dropped]
+
+    def for_modify(self, _: object) -> Self:
+        return self
+
+    def append(self, event_key: Any, propagate: bool) -> None:
+        self._add(self._listeners.append, event_key, propagate)
+
+    def insert(self, event_key: Any, propagate: bool) -> None:
+        self._add(self._listeners.insert, event_key, propagate)
+
+    def _add(self, add: Callable[[Any, bool], None], event_key: Any, propagate: bool) -> None:
+        earlier = list(self._listeners)
+        # SQLAlchemy may wrap the function, and ignores one that it has already.
+        add(event_key, propagate)
+        for listener in self._listeners:
+            if listener not in earlier:
+                self._additions[event_key.fn] = (listener, [])
+        if addition := self._additions.get(event_key.fn):
+            addition[1].append(watch_savepoints())
 
     def __call__(self, *_: object) -> None:
         pass

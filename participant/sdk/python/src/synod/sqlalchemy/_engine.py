@@ -176,6 +176,15 @@ def before_detached_change(instance: object, listener: Callable[[object], None])
     _change_listeners[instance_state(instance)] = listener
 
 
+def require_commit(session: Session, message: str) -> None:
+    """Make the scope fail with `message` if its enlisted session ends with changes since the last `commit`.
+
+    This is for an integration that replaces a session whose uncommitted changes the framework would discard.
+    """
+    if branch := branch_of(session.bind):
+        branch.uncommitted_error = message
+
+
 def _check_version(engine: Engine) -> None:
     """No public interface splits a session's commit in two, or returns the limit of a pool."""
     require_tested_version("SQLAlchemy", sqlalchemy.__version__, below=(2, 2))
@@ -275,7 +284,12 @@ def _transaction_depth(session: Session) -> int:
 
 
 def _check_change(session: Session, instance: object) -> None:
-    if in_scope() and _unenlisted_database(session, instance):
+    if not in_scope():
+        return
+    # A rollback attaches deleted objects again.
+    if session.is_active and (branch := branch_of(session.bind)):
+        branch.on_write()
+    if _unenlisted_database(session, instance):
         reject_in_scope(f"a session was given a change to a {type(instance).__name__}")
 
 
