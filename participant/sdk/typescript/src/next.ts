@@ -45,8 +45,6 @@ export function deferAfterCallbacks(): void {
     if (context?.kind !== 'scope' || typeof task !== 'function') return after(task, ...rest);
     const { scope } = context;
     scope.checkOpen();
-    // Next.js starts its queue at the end of the response only if that has a callback by then.
-    after(() => {}, ...rest);
     const inRequest = AsyncLocalStorage.snapshot();
     const schedule = () => inRequest(() => withoutScope(() => after(task, ...rest)));
     scope.afterCommitHooks.push(unlessRolledBack(scope, schedule));
