@@ -33,6 +33,8 @@ const (
 	agentTimeout = 5 * time.Second
 	// After the deadline, the agent may still wait 15 s for an outcome.
 	endGrace = 20 * time.Second
+	// After the outcome, an initiator's agent may wait this long for the commits of all branches.
+	visibilityWait = 10 * time.Second
 	// The range of the backoff between requests to an agent that is unavailable.
 	minBackoff = 20 * time.Millisecond
 	maxBackoff = time.Second

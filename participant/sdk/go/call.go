@@ -37,11 +37,17 @@ func Call(
 	if err != nil {
 		return err
 	}
+	s.record(&effect{kind: callEffect, name: call.Call})
 	for group := callGroupOf(ctx, s); group != nil; group = group.parent {
 		group.add(call.Call)
 	}
 	s.ranStep.Store(true)
-	response, err := send(cancelWith(ctx, s.ctx), call.Headers)
+	var response Response
+	// In a test, the callee may run in this goroutine.
+	err = runMarked(nil, func() (err error) {
+		response, err = send(cancelWith(ctx, s.ctx), call.Headers)
+		return err
+	})
 	result := request{"op": "result", "call": call.Call, "status": response.Status, "error": s.describe(err)}
 	if response.Votes != "" {
 		result["votes"] = response.Votes

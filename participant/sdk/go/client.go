@@ -4,11 +4,11 @@
 // A scope is one attempt of a transaction, one incoming call, or one run of a consumer or barrier. Its context carries it.
 // The application registers each connection pool at startup, with the package synodpgx, synodsql or synodmysql. In a scope,
 // it enlists the pool and uses the resulting handle. A statement on the pool itself then fails, unless its context comes
-// from [Outside]. Synod cannot see a statement that does not have the scope's context.
+// from [Outside]. So does one without the scope's context in the scope's own goroutine.
 //
 // The integrations use only this package's public API, which has three parts for them:
 //   - for a database library: [Pool], [Branch], [Guard] and [PublishWith]
-//   - for a server framework: [Client.Serve], [NotJoined], [WithCarrier] and [RequestContextKey]
+//   - for a server framework: [Client.Serve], [NotJoined], [PublicMessage], [WithCarrier] and [RequestContextKey]
 //   - for an HTTP or RPC client: [Call]
 package synod
 
@@ -45,6 +45,8 @@ type Client struct {
 	failureCount atomic.Uint64
 	hookSlots    hookSlots
 	hints        hintQueue
+	// Holds the idle channel for hints, so that they neither take nor close the channels of scopes.
+	hintChannel chan *channel
 
 	mu            sync.Mutex
 	subscriptions []subscription
@@ -55,19 +57,23 @@ type Client struct {
 func New(config Config) *Client {
 	c := newClient(config)
 	hintReceivers.add(c)
+	latestLogger.Store(c.config.Logger)
 	return c
 }
 
 func newClient(config Config) *Client {
 	config.Agent = cmp.Or(config.Agent, os.Getenv("SYNOD_AGENT"), "unix:///run/synod/agent.sock")
 	config.Logger = cmp.Or(config.Logger, slog.Default())
-	return &Client{config: config, idle: make(chan *channel, maxIdleChannels)}
+	return &Client{config: config, idle: make(chan *channel, maxIdleChannels), hintChannel: make(chan *channel, 1)}
 }
 
 // Close closes the idle connections to the agent.
 func (c *Client) Close() {
 	hintReceivers.remove(c)
 	c.closeIdleChannels()
+	if ch := c.takeHintChannel(); ch != nil {
+		ch.Close()
+	}
 }
 
 func (c *Client) closeIdleChannels() {

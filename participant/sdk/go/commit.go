@@ -84,7 +84,7 @@ func (s *scope) endBranches() (err error) {
 // end reports the result to the agent, and returns its reply with the error for the application. The application's context
 // must not interrupt it, or the outcome would be unknown.
 func (s *scope) end(failure error) (r reply, err error) {
-	wait := s.remaining() + endGrace
+	wait := s.remaining() + endGrace + visibilityWait
 	if errors.Is(failure, context.Canceled) || errors.Is(failure, context.DeadlineExceeded) {
 		wait = cancelWait
 	} else if failure != nil {
@@ -118,6 +118,9 @@ func (s *scope) endRequest(failure error) request {
 	req := request{"op": "end", "error": cmp.Or(s.enlistFailure.Load(), s.describe(failure))}
 	if s.offers != nil {
 		req["branches"] = s.reports
+	}
+	if undone := s.savepoints.undone(); len(undone) > 0 && s.gtid != "" {
+		req["undone"] = undone
 	}
 	if s.holdsHookSlot && failure == nil {
 		req["hooks"] = true

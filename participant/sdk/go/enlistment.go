@@ -19,8 +19,9 @@ type enlistment struct {
 	// The local transactions whose savepoints exist, oldest first. The last one is always open.
 	savepoints []*Guard
 	// The result of the application's latest statement.
-	lastError error
-	isClosed  bool
+	lastError  error
+	hasWritten bool
+	isClosed   bool
 }
 
 func (e *enlistment) lock()   { e.busy <- struct{}{} }
@@ -54,6 +55,44 @@ func (e *enlistment) use(ctx context.Context, action func(context.Context) error
 		return err
 	}
 	return action(ctx)
+}
+
+var errEarlyUnlock = misuse("the work released an advisory lock before its writes have committed, so the next holder " +
+	"would miss them; lock the row with SELECT ... FOR UPDATE, or use pg_advisory_xact_lock")
+
+// runStatement sends one of the application's statements with execute. The caller has the connection.
+func (e *enlistment) runStatement(ctx context.Context, query string, execute func(context.Context) error) error {
+	s := e.scope
+	command, savepointName := parseSavepoint(query)
+	if command == "" {
+		if err := e.recordStatement(query); err != nil {
+			return s.fail(err)
+		}
+	}
+	err := execute(ctx)
+	e.lastError = err
+	if err != nil {
+		s.statementError.Store(&err)
+	} else if command != "" {
+		return s.fail(s.savepoints.onSQL(e, command, savepointName))
+	}
+	return err
+}
+
+func (e *enlistment) recordStatement(query string) error {
+	s := e.scope
+	e.report.hasStatements.Store(true)
+	if e.hasWritten && unlockCall.MatchString(query) {
+		return errEarlyUnlock
+	}
+	isInOtherSavepoint := s.savepoints.isAnyOpen(e)
+	if (isInOtherSavepoint || !e.hasWritten) && mayWrite(query) {
+		e.hasWritten = true
+		if isInOtherSavepoint {
+			s.record(&effect{kind: writeEffect, name: e.scripts.Database, branch: e})
+		}
+	}
+	return nil
 }
 
 // execSavepoint runs a statement on a savepoint. If that fails, the state of the branch is unknown, so the scope aborts.

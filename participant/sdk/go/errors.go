@@ -51,6 +51,8 @@ type Error struct {
 	cause error
 	// No reply arrived, so the agent may or may not have processed the request.
 	isLost bool
+	// Only a request that carries a transaction gets this error.
+	isForCaller bool
 }
 
 func (e *Error) Error() string {
@@ -149,6 +151,8 @@ var (
 type appError struct {
 	Message    string `json:"message"`
 	Code       string `json:"code,omitempty"`
+	Table      string `json:"table,omitempty"`
+	Constraint string `json:"constraint,omitempty"`
 	Retryable  bool   `json:"retryable,omitempty"`
 	Permanent  bool   `json:"permanent,omitempty"`
 	Overloaded bool   `json:"overloaded,omitempty"`
@@ -164,21 +168,25 @@ func (s *scope) describe(err error) *appError {
 	if err == nil {
 		return nil
 	}
-	// The other lines may hold SQL parameters, which operators must not see.
-	summary, _, _ := strings.Cut(err.Error(), "\n")
-	described := &appError{
-		Message:   summary[:min(len(summary), maxSummaryBytes)],
-		Permanent: errors.Is(err, ErrPermanent),
+	if quoted := s.statementError.Load(); quoted != nil && s.classify(*quoted).Code != "" {
+		if strings.Contains(err.Error(), (*quoted).Error()) {
+			err = errors.Join(err, *quoted)
+		}
 	}
+	class := s.classify(err)
+	described := &appError{Message: summarize(err, class.Code), Permanent: errors.Is(err, ErrPermanent)}
 	// These rule out a retry, whichever errors accompany them.
 	isBug := errors.Is(err, ErrUsage) || errors.Is(err, ErrOverlap)
 	if described.Permanent || isBug || errors.Is(err, ErrInDoubt) {
 		return described
 	}
-	class := s.classify(err)
 	isInterrupted := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
 	isOutage := class.IsConnectionLost && class.Code == "" && !isInterrupted
-	described.Code = class.Code
+	if described.Code = class.Code; described.Code != "" {
+		// The agent needs the database's message to classify the error, and hides it because of the code.
+		described.Message = firstLine(err.Error())
+	}
+	described.Table, described.Constraint = namesIn(err)
 	var network *net.OpError
 	described.Unsent = errors.As(err, &network) && network.Op == "dial"
 	described.Retryable = isOutage || errors.Is(err, ErrRetryable)

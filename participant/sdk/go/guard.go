@@ -16,6 +16,7 @@ type Guard struct {
 	// The other fields describe a local transaction. The enlistment's lock protects the flags.
 	parent    *Guard
 	savepoint string
+	position  *savepoint
 	isDone    bool
 	// Other code has run a statement since the savepoint, which a rollback would undo too.
 	isInterleaved bool
@@ -47,8 +48,7 @@ func (g *Guard) Run(ctx context.Context, query string, execute func(ctx context.
 		if (g.isInterleaved || isAmongOthers && g.parent == nil) && rollbackToSavepoint.MatchString(query) {
 			return g.Fail(errInterleaved)
 		}
-		g.enlistment.lastError = execute(ctx)
-		return g.enlistment.lastError
+		return g.enlistment.runStatement(ctx, query, execute)
 	})
 }
 
@@ -73,7 +73,7 @@ func (g *Guard) Begin(ctx context.Context) (*Guard, error) {
 			return err
 		}
 		g.markOthersInterleaved()
-		local = &Guard{enlistment: e, parent: g, savepoint: name}
+		local = &Guard{enlistment: e, parent: g, savepoint: name, position: e.scope.savepoints.begin(e, "")}
 		e.savepoints = append(e.savepoints, local)
 		return nil
 	})
@@ -90,6 +90,9 @@ func (g *Guard) Commit() error {
 
 // Rollback undoes a local transaction. It aborts the scope instead if that would undo other code's statements, or if g
 // stands for the whole branch. It takes no context, because a rollback must also run after a cancellation.
+//
+// It drops the hooks of [AfterCommit] that its goroutine has added since Begin. A step, a write to another database, or a call
+// that has written and is not discarded, cannot be undone, and so prevents the commit.
 func (g *Guard) Rollback() error {
 	if g.parent == nil {
 		return g.Fail(errOwnEnd)
@@ -102,8 +105,12 @@ func (g *Guard) Rollback() error {
 		if err := e.execSavepoint(ctx, "ROLLBACK TO SAVEPOINT "+g.savepoint); err != nil {
 			return err
 		}
+		if err := e.scope.savepoints.rollBack(g.position); err != nil {
+			return g.Fail(err)
+		}
 		for _, nested := range e.savepoints[slices.Index(e.savepoints, g):] {
 			nested.isDone = true
+			e.scope.savepoints.release(nested.position)
 		}
 		return g.release(ctx)
 	})
@@ -129,6 +136,7 @@ func (g *Guard) use(ctx context.Context, action func(context.Context) error) err
 func (g *Guard) release(ctx context.Context) error {
 	e := g.enlistment
 	g.isDone = true
+	e.scope.savepoints.release(g.position)
 	keptCount := len(e.savepoints)
 	for keptCount > 0 && e.savepoints[keptCount-1].isDone {
 		keptCount--

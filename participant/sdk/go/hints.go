@@ -116,13 +116,41 @@ func (c *Client) requestPublished(topicsByDatabase map[string]map[string]struct{
 		for topic := range topics {
 			names = append(names, topic)
 		}
-		ch, _, err := c.open(context.Background(), withDatabase(database, request{"op": "published", "topics": names}), agentTimeout)
-		if err != nil {
+		if err := c.sendHint(withDatabase(database, request{"op": "published", "topics": names})); err != nil {
 			return err
 		}
-		c.release(ch)
 	}
 	return nil
+}
+
+// sendHint repeats a request on a new channel if the agent has closed the idle one. Only one goroutine calls it at a time.
+func (c *Client) sendHint(req request) (err error) {
+	ctx := context.Background()
+	ch := c.takeHintChannel()
+	if ch != nil {
+		_, err = ch.request(ctx, req, agentTimeout)
+	}
+	if ch == nil || isLost(err) {
+		if ch, err = c.connect(ctx); err != nil {
+			return err
+		}
+		_, err = ch.request(ctx, req, agentTimeout)
+	}
+	if err != nil {
+		ch.Close()
+		return err
+	}
+	c.hintChannel <- ch
+	return nil
+}
+
+func (c *Client) takeHintChannel() *channel {
+	select {
+	case ch := <-c.hintChannel:
+		return ch
+	default:
+		return nil
+	}
 }
 
 // take empties the queue. If it returns nil, the sender must exit.

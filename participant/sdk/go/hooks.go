@@ -15,8 +15,17 @@ const maxWaitingCalls = 256
 //
 // An initiator runs its hooks before [Client.Transact] returns. A callee responds first, and runs them in the background;
 // see [Client.WaitForHooks]. A hook's context is [Outside] the transaction, and has none of the request's values.
+//
+// The rollback of a local transaction on an enlisted handle drops the hooks that its goroutine has added since it began.
 func AfterCommit(ctx context.Context, hook func(ctx context.Context) error) error {
-	return updateTransaction(ctx, func(s *scope) { s.afterCommit = append(s.afterCommit, hook) })
+	return updateTransaction(ctx, func(s *scope) {
+		s.afterCommit = append(s.afterCommit, commitHook{run: hook, effect: s.record(&effect{kind: hookEffect})})
+	})
+}
+
+type commitHook struct {
+	run    func(context.Context) error
+	effect *effect
 }
 
 // WaitForHooks waits until no call has hooks of [AfterCommit] left to run, or returns an error when ctx ends. Call it
@@ -91,7 +100,7 @@ func (s *scope) runCommitHooks() {
 	for _, hook := range s.afterCommit {
 		// Not the request's context, which a framework may have reused by now.
 		ctx := withBinding(context.Background(), binding{isOutside: true, suspended: s.origin.suspended})
-		if err := protect(func() error { return hook(ctx) }); err != nil {
+		if err := protect(func() error { return hook.run(ctx) }); err != nil {
 			s.client.config.Logger.Error("an after-commit hook failed", "gtid", s.gtid, "error", err)
 			s.client.countFailedHook(false)
 		}

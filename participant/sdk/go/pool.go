@@ -60,9 +60,25 @@ var errNotEnlisted = misuse("a statement ran on a registered pool inside a scope
 	"use the handle that Enlist returns, or the context from synod.Outside if it is meant to commit alone" +
 	"; see https://synod.example/blob/main/coordinator/docs/develop/go/mistakes.md#using-the-pool-without-enlisting-it")
 
-// Admit checks a statement that is not enlisted. If ctx belongs to a scope, it aborts that and returns an error. Otherwise
-// it returns the context with which to run the statement.
+var errNoContext = misuse("a statement ran on a registered pool inside a scope without the scope's context, so it would " +
+	"commit on its own; use the handle that Enlist returns, or the context from synod.Outside if it is meant to commit alone" +
+	"; see https://synod.example/blob/main/coordinator/docs/develop/go/mistakes.md#losing-the-context")
+
+// Admit checks a statement that is not enlisted. If ctx belongs to a scope, it aborts that and returns an error. So it does
+// if the calling goroutine is running a scope's work, unless ctx is from [Outside]. Otherwise it returns the context with
+// which to run the statement.
 func (p *Pool) Admit(ctx context.Context) (context.Context, error) {
+	if stackMarks.count.Load() > 0 && !InScope(ctx) && !bindingOf(ctx).isOutside {
+		if s := scopeOnStack(); s != nil {
+			return ctx, s.fail(errNoContext)
+		}
+	}
+	return p.AdmitInTransaction(ctx)
+}
+
+// AdmitInTransaction is [Pool.Admit] for a statement in a local transaction whose beginning was admitted. It looks only at
+// ctx, because the statements of a transaction often have none.
+func (p *Pool) AdmitInTransaction(ctx context.Context) (context.Context, error) {
 	if s := scopeOf(ctx); s != nil {
 		if s.hasEnded() {
 			return ctx, errEnded
@@ -119,7 +135,11 @@ func (p *Pool) Enlist(ctx context.Context) (Branch, error) {
 	}
 	s.usePool(p)
 	// The pool's own hooks may run statements on a new connection, which Admit must not reject.
-	enlisted, err := p.beginBranch(withoutScope(cancelWith(ctx, s.ctx)), s)
+	var enlisted *enlistment
+	err := runMarked(nil, func() (err error) {
+		enlisted, err = p.beginBranch(withoutScope(cancelWith(ctx, s.ctx)), s)
+		return err
+	})
 	if err != nil {
 		return nil, s.fail(err)
 	}

@@ -36,7 +36,7 @@ type Routes map[string]Mode
 
 // Route describes the route of a request, for [Client.Serve].
 type Route struct {
-	// Name identifies it in error messages, as in "POST /stock/{sku}".
+	// Name identifies it in error messages, as in "POST /stock/{sku}". It must not be a request's own path.
 	Name string
 	Mode Mode
 }
@@ -85,6 +85,9 @@ func (c *Client) Serve(
 ) (votes string, err error) {
 	if InScope(ctx) {
 		return "", Reject(ctx, "this request has joined its transaction already; remove the second middleware")
+	}
+	if err := checkNoLocalTransaction(); err != nil {
+		return "", err
 	}
 	s, err := c.openRoute(ctx, method, route, header)
 	if err != nil {
@@ -139,11 +142,13 @@ func StatusError(status int) error {
 }
 
 // NotJoined returns the error for a request that has [ContextHeader], on a route that does not join. A server's integration
-// responds with it instead of running the handler. remedy says how to make the route join.
+// responds with it instead of running the handler. route must not contain the request's own path, which may have personal
+// data. remedy says how to make the route join.
 func NotJoined(route, remedy string) error {
 	err := misuse("the request carries a transaction, but " + route + " does not join it; " + remedy +
 		", or make the call outside the transaction" +
 		"; see https://synod.example/blob/main/coordinator/docs/develop/go/mistakes.md#not-listing-a-route")
 	err.Status = http.StatusBadRequest
+	err.isForCaller = true
 	return err
 }

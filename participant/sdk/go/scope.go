@@ -48,6 +48,10 @@ type scope struct {
 	// Why a branch could not begin, if that was the first failure.
 	enlistFailure atomic.Pointer[appError]
 
+	// The latest error of a statement. The work may quote it without wrapping it.
+	statementError atomic.Pointer[error]
+	savepoints     savepointLog
+
 	// The work's context. The cause of its cancellation is the scope's first failure.
 	ctx    context.Context
 	cancel context.CancelCauseFunc
@@ -62,7 +66,7 @@ type scope struct {
 	pools          []*Pool
 	beforeEnd      []func() error
 	afterAbort     []func()
-	afterCommit    []func(context.Context) error
+	afterCommit    []commitHook
 	isRollbackOnly bool
 
 	// Set when the scope has ended.
@@ -161,7 +165,12 @@ func (s *scope) perform(work func(context.Context) error) error {
 			defer detach()
 		}
 	}
-	if err := work(s.ctx); err != nil {
+	marked := s
+	if s.kind == stepScope {
+		// A confirm or cancel commits on its own.
+		marked = nil
+	}
+	if err := runMarked(marked, func() error { return work(s.ctx) }); err != nil {
 		return err
 	}
 	for hook := s.takeEndHook(); hook != nil; hook = s.takeEndHook() {
@@ -187,6 +196,7 @@ func (s *scope) stopWork(err error) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.isEnding = true
+	s.afterCommit = slices.DeleteFunc(s.afterCommit, func(hook commitHook) bool { return s.savepoints.isAbandoned(hook.effect) })
 	switch cause := context.Cause(s.ctx); {
 	case cause == nil && err == nil && s.runningCount > 0:
 		err = errStillRunning

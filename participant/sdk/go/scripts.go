@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 )
 
@@ -29,6 +30,9 @@ type branchScripts struct {
 type branchReport struct {
 	StartUS int64  `json:"start_us"`
 	Receipt string `json:"receipt,omitempty"`
+
+	// Whether the application has started a statement on it.
+	hasStatements atomic.Bool
 }
 
 // IndependentBy declares that the context's route or initiator touches only the data of this key, such as an item's id.
@@ -56,12 +60,23 @@ func (s *scope) sendCall(method, target string) (reply, error) {
 	s.requesting.Lock()
 	defer s.requesting.Unlock()
 	s.hasCalled = true
-	branches := map[string]branchReport{}
+	branches := map[string]*branchReport{}
 	for database, report := range s.reports {
-		branches[database] = branchReport{StartUS: report.StartUS}
+		branches[database] = &branchReport{StartUS: report.StartUS}
 	}
 	// The call's own context must not interrupt the agent, or the call could not be discarded.
 	return s.requestLocked(s.ctx, request{"op": "call", "method": method, "target": target, "branches": branches})
+}
+
+// sendLock sends `lock` with the branches that precede it, which may have a snapshot.
+func (s *scope) sendLock(ctx context.Context, name string) (reply, error) {
+	s.requesting.Lock()
+	defer s.requesting.Unlock()
+	branches := map[string]any{}
+	for database, report := range s.reports {
+		branches[database] = map[string]any{"start_us": report.StartUS, "has_statements": report.hasStatements.Load()}
+	}
+	return s.requestLocked(ctx, request{"op": "lock", "name": name, "branches": branches})
 }
 
 // database returns the agent's name for the pool's database, or "" if that is unknown.

@@ -40,7 +40,7 @@ func (c *Client) connectTo(standIn standin.StandIn) *channel {
 // rollBackUnlessCommitted asks the test mode for the outcome, which an end script must know there, since it commits.
 func (s *scope) rollBackUnlessCommitted() (hasRolledBack bool, err error) {
 	s.requesting.Lock()
-	r, err := s.channel.request(context.Background(), request{"op": "decide"}, agentTimeout)
+	r, err := s.channel.request(context.Background(), request{"op": "decide", "undone": s.savepoints.undone()}, agentTimeout)
 	s.requesting.Unlock()
 	if err == nil && r.Outcome == "committed" {
 		return false, nil

@@ -92,7 +92,11 @@ func (step Step[Input, Output]) try(ctx context.Context, c *Client, input Input)
 		return output, err
 	}
 	tried := request{"op": "tried", "id": intent.ID}
-	output, err = step.Try(Outside(ctx), StepInfo{intent.ID, intent.Key, c.traceHeaders(ctx)}, input)
+	s.record(&effect{kind: stepEffect, name: intent.ID})
+	err = runMarked(nil, func() (err error) {
+		output, err = step.Try(Outside(ctx), StepInfo{intent.ID, intent.Key, c.traceHeaders(ctx)}, input)
+		return err
+	})
 	if err == nil && step.Confirm != nil {
 		tried["output"], err = encode(&output)
 	}
@@ -146,6 +150,9 @@ func Barrier[Output any](
 		return output, Reject(ctx, "a barrier commits on its own, so it cannot run in a scope; use a step's try or synod.Outside")
 	}
 	if err := checkCarrier(ctx); err != nil {
+		return output, err
+	}
+	if err := checkBeginning(ctx); err != nil {
 		return output, err
 	}
 	input, err := json.Marshal(req.Input)

@@ -88,6 +88,9 @@ func (c *Client) TransactWith(ctx context.Context, options Options, work func(ct
 	if bindingOf(ctx).scope != nil {
 		return Result{GTID: GTID(ctx)}, joinOuter(ctx, work)
 	}
+	if err := checkBeginning(ctx); err != nil {
+		return Result{Outcome: Aborted}, err
+	}
 	if deadline, ok := ctx.Deadline(); ok {
 		if remaining := time.Until(deadline); options.Timeout == 0 || remaining < options.Timeout {
 			options.Timeout = remaining
@@ -120,13 +123,14 @@ func (c *Client) Resolve(ctx context.Context, gtid string) (committed bool, err 
 }
 
 // Lock waits for a lock, and returns its fencing token. The transaction commits only while it holds the lock. Only the
-// initiator can take one.
+// initiator can take one. Take it before the first statement: above READ COMMITTED, it fails if a branch may already have a
+// snapshot.
 func Lock(ctx context.Context, name string) (token uint64, err error) {
 	s, err := transactionOf(ctx)
 	if err != nil {
 		return 0, err
 	}
-	r, err := s.request(cancelWith(ctx, s.ctx), request{"op": "lock", "name": name})
+	r, err := s.sendLock(cancelWith(ctx, s.ctx), name)
 	if err != nil {
 		return 0, err
 	}
@@ -239,6 +243,15 @@ func (txn *initiator) send(ctx context.Context, req request) (*channel, reply, e
 	return txn.client.openWithBackoff(ctx, newRequest, agentTimeout, time.Now().Add(limit))
 }
 
+// checkBeginning returns an error if the calling goroutine must not begin a scope with ctx, which has none.
+func checkBeginning(ctx context.Context) error {
+	if outer := scopeOnStack(); outer != nil && !bindingOf(ctx).isOutside {
+		return outer.fail(misuse("a transaction or barrier began inside a scope without that scope's context, so it would " +
+			"commit on its own; pass the scope's context, or the context from synod.Outside if that is intended"))
+	}
+	return checkNoLocalTransaction()
+}
+
 // joinOuter runs work in the context's transaction. Its part cannot be undone alone, so its failure aborts everything.
 func joinOuter(ctx context.Context, work func(context.Context) error) error {
 	s, err := transactionOf(ctx)
@@ -251,7 +264,10 @@ func joinOuter(ctx context.Context, work func(context.Context) error) error {
 	defer s.leave()
 	err = errPanic
 	defer func() { s.fail(err) }()
-	err = work(cancelWith(ctx, s.ctx))
+	if scopeOnStack() != s {
+		s.savepoints.noteGoroutine()
+	}
+	err = runMarked(s, func() error { return work(cancelWith(ctx, s.ctx)) })
 	return err
 }
 

@@ -43,13 +43,13 @@ fn oldest() -> Command {
 
 sdk_tests! {
     &GUIDE;
-    pgx_with_sqlc: Postgres "pgx" newest [Application],
-    pq_with_sqlc: Postgres "pq chi" newest,
-    gorm_on_postgres: Postgres "gorm gin" newest [Agent],
-    gorm_on_mariadb: MariaDb "gorm gin" oldest [],
-    database_sql_on_mysql: MySql "mysql echo4" newest,
-    sqlx_on_postgres: Postgres "sqlx echo4" oldest,
-    ent_on_mariadb: MariaDb "ent echo5" newest,
+    pgx_with_sqlc: Postgres "pgx" newest {Unregistered} [Application],
+    pq_with_sqlc: Postgres "pq chi" newest {Unregistered},
+    gorm_on_postgres: Postgres "gorm gin" newest {Unregistered} [Agent],
+    gorm_on_mariadb: MariaDb "gorm gin" oldest {Unregistered} [],
+    database_sql_on_mysql: MySql "mysql echo4" newest {Unregistered},
+    sqlx_on_postgres: Postgres "sqlx echo4" oldest {Unregistered},
+    ent_on_mariadb: MariaDb "ent echo5" newest {Unregistered},
 }
 
 #[tokio::test]

@@ -26,12 +26,12 @@ func Middleware(client *synod.Client, joining synod.Routes) echo.MiddlewareFunc 
 			route := r.Method + " " + c.Path()
 			switch mode, joins := joining[route]; {
 			case joins:
-				return withStatus(join(client, synod.Route{Name: route, Mode: mode}, c, next))
+				return withStatus(c.Response(), join(client, synod.Route{Name: route, Mode: mode}, c, next))
 			case r.Header.Get(synod.ContextHeader) != "":
-				return withStatus(synod.NotJoined(route, "add the route to synodecho5.Middleware"))
+				return withStatus(c.Response(), synod.NotJoined(route, "add the route to synodecho5.Middleware"))
 			}
 			c.SetRequest(r.WithContext(synod.WithCarrier(r.Context(), nil)))
-			return withStatus(next(c))
+			return withStatus(c.Response(), next(c))
 		}
 	}
 }
@@ -49,9 +49,9 @@ func join(client *synod.Client, route synod.Route, c *echo.Context, next echo.Ha
 }
 
 // withStatus returns the error from which echo's error handler takes the right status.
-func withStatus(err error) error {
-	if status, message, ok := synodhttp.Override(err, echo.StatusCode(err)); ok {
-		return echo.NewHTTPError(status, message).Wrap(err)
+func withStatus(w http.ResponseWriter, err error) error {
+	if status, _, ok := synodhttp.Override(err, echo.StatusCode(err)); ok {
+		return echo.NewHTTPError(status, synodhttp.Message(w, err)).Wrap(err)
 	}
 	return err
 }

@@ -31,7 +31,7 @@ func Install(engine *gin.Engine) {
 	}
 	engine.Use(func(c *gin.Context) {
 		if c.GetHeader(synod.ContextHeader) != "" && !joins(c) {
-			route := c.Request.Method + " " + c.Request.URL.Path
+			route := c.Request.Method + " " + c.FullPath()
 			abort(c, synod.NotJoined(route, "add synodgin.Join before its handler"))
 			return
 		}

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"synod.example/synod"
+	"synod.example/synod/internal/standin"
 )
 
 // DialOptions returns the interceptors for a connection to methods that join. If a call's context has a transaction, they
@@ -44,7 +45,8 @@ func ServerOptions(client *synod.Client, methods synod.Routes) []grpc.ServerOpti
 		if carriesTransaction(ctx) {
 			return nil, toStatus(synod.NotJoined(info.FullMethod, "add the method to synodgrpc.ServerOptions"))
 		}
-		return handler(ctx, req)
+		reply, err := handler(ctx, req)
+		return reply, conceal(err, status.Code(err))
 	}
 	stream := func(server any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 		if _, joins := methods[info.FullMethod]; joins {
@@ -53,7 +55,8 @@ func ServerOptions(client *synod.Client, methods synod.Routes) []grpc.ServerOpti
 		if carriesTransaction(stream.Context()) {
 			return toStatus(synod.NotJoined(info.FullMethod, "use a unary method"))
 		}
-		return handler(server, stream)
+		err := handler(server, stream)
+		return conceal(err, status.Code(err))
 	}
 	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)}
 }
@@ -139,7 +142,19 @@ func serve(
 	if unavailable != nil && synod.HTTPStatus(err) == http.StatusServiceUnavailable {
 		return nil, unavailable
 	}
+	// In the test mode, a call carries no metadata.
+	if !carriesTransaction(ctx) && (route.Mode != synod.Required || !standin.IsOn()) {
+		return reply, conceal(err, status.Code(toStatus(err)))
+	}
 	return reply, toStatus(err)
+}
+
+// conceal hides one of Synod's errors from a client that has sent no transaction. It returns other errors as they are.
+func conceal(err error, code codes.Code) error {
+	if !errors.As(err, new(*synod.Error)) {
+		return err
+	}
+	return status.Error(code, synod.PublicMessage(err))
 }
 
 func toStatus(err error) error {

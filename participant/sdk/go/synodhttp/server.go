@@ -7,10 +7,12 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"io"
 	"maps"
 	"net/http"
 
 	"synod.example/synod"
+	"synod.example/synod/internal/standin"
 )
 
 // Middleware returns the middleware for a whole application. joining lists the routes that become part of their caller's
@@ -40,13 +42,17 @@ func Middleware(client *synod.Client, joining synod.Routes) func(http.Handler) h
 					WriteError(w, err)
 				}
 			case r.Header.Get(synod.ContextHeader) != "":
-				WriteError(w, synod.NotJoined(r.Method+" "+r.URL.Path, "add its pattern to synodhttp.Middleware"))
+				WriteError(w, synod.NotJoined("its route", "add its pattern to synodhttp.Middleware"))
 			default:
 				next.ServeHTTP(w, r)
 			}
 		})
 	}
 }
+
+// callerMarker is in the headers of a response that goes to a transaction's caller. It has no value, so it is never sent.
+// Unlike a writer's type, the headers remain visible through the wrappers of other middleware.
+const callerMarker = "Synod-Caller"
 
 // joinMarker distinguishes a match from the ServeMux's own handlers for redirects and errors. It is never called.
 type joinMarker struct {
@@ -62,8 +68,13 @@ func Serve(
 	client *synod.Client, route synod.Route, w http.ResponseWriter, r *http.Request,
 	handle func(http.ResponseWriter, *http.Request) error,
 ) error {
+	carriesTransaction := len(r.Header.Values(synod.ContextHeader)) > 0
+	// In the test mode, a call carries no header.
+	if carriesTransaction || route.Mode == synod.Required && standin.IsOn() {
+		w.Header()[callerMarker] = nil
+	}
 	held := &heldResponse{header: w.Header().Clone(), minFailureStatus: http.StatusMultipleChoices}
-	if len(r.Header.Values(synod.ContextHeader)) == 0 && route.Mode != synod.Required {
+	if !carriesTransaction && route.Mode != synod.Required {
 		// A browser takes the redirect after its POST for a success, but a transaction's caller does not.
 		held.minFailureStatus = http.StatusBadRequest
 	}
@@ -114,6 +125,8 @@ func WithStatus(err error, status int) error {
 // Override returns the status and the message of the [synod.Error] in err, if they must replace the application's own
 // response. chosen is the status of that response, or 0 without one. Only an overlap replaces a client error. An error
 // with a Reason replaces a 500 even if that is its own status, since the application has seen only a symptom.
+//
+// Only a transaction's caller may see the message. See [Message].
 func Override(err error, chosen int) (status int, message string, ok bool) {
 	var own *synod.Error
 	status = synod.HTTPStatus(err)
@@ -128,17 +141,36 @@ func Override(err error, chosen int) (status int, message string, ok bool) {
 	return status, own.Message, true
 }
 
-// WriteError responds with a problem detail (RFC 9457). Only a [synod.Error] has its message included.
+// WriteError responds with the error's status. A transaction's caller gets a problem detail (RFC 9457), which includes only
+// the message of a [synod.Error]. Any other client gets the text of [synod.PublicMessage].
 func WriteError(w http.ResponseWriter, err error) {
-	detail := "the handler failed"
-	var own *synod.Error
-	if errors.As(err, &own) {
-		detail = own.Message
-	}
 	status := synod.HTTPStatus(err)
+	if !isForCaller(w) {
+		w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+		w.WriteHeader(status)
+		io.WriteString(w, synod.PublicMessage(err))
+		return
+	}
 	w.Header().Set("Content-Type", "application/problem+json")
 	w.WriteHeader(status)
-	json.NewEncoder(w).Encode(map[string]any{"title": http.StatusText(status), "status": status, "detail": detail})
+	json.NewEncoder(w).Encode(map[string]any{"title": http.StatusText(status), "status": status, "detail": Message(w, err)})
+}
+
+// Message returns the text with which to report an error in this response, for a framework that writes the body itself.
+func Message(w http.ResponseWriter, err error) string {
+	var own *synod.Error
+	switch {
+	case !isForCaller(w):
+		return synod.PublicMessage(err)
+	case errors.As(err, &own):
+		return own.Message
+	}
+	return "the handler failed"
+}
+
+func isForCaller(w http.ResponseWriter) bool {
+	_, isMarked := w.Header()[callerMarker]
+	return isMarked
 }
 
 // heldResponse collects a response. As usual, the first write fixes its status and headers.

@@ -28,6 +28,8 @@ type poolGuard struct {
 	registration *synod.Pool
 	// Maps each enlisted *pgx.Conn to its *branch.
 	branches sync.Map
+	// Maps each other *pgx.Conn that has an open transaction to the function that stops tracking it.
+	localTransactions sync.Map
 	// A Tx that rejects everything. It is set before the first branch exists.
 	closedTx atomic.Pointer[pgx.Tx]
 }
@@ -55,6 +57,7 @@ func (g *poolGuard) TraceCopyFromStart(ctx context.Context, conn *pgx.Conn, data
 
 func (g *poolGuard) TraceQueryEnd(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryEndData) {
 	g.awaitCancellation(ctx, conn)
+	g.trackTransaction(ctx, conn)
 	if standin.IsOn() {
 		reportStatement(ctx, conn, data)
 	}
@@ -71,12 +74,39 @@ func (g *poolGuard) TraceCopyFromEnd(ctx context.Context, conn *pgx.Conn, data p
 	g.Tracer.TraceCopyFromEnd(ctx, conn, data)
 }
 
+func (g *poolGuard) TraceRelease(pool *pgxpool.Pool, data pgxpool.TraceReleaseData) {
+	g.stopTracking(data.Conn)
+	g.Tracer.TraceRelease(pool, data)
+}
+
+// trackTransaction reports the beginning and the end of a transaction that is not a branch. It follows a statement.
+func (g *poolGuard) trackTransaction(ctx context.Context, conn *pgx.Conn) {
+	if conn.IsClosed() || conn.PgConn().TxStatus() == 'I' {
+		g.stopTracking(conn)
+		return
+	}
+	_, isTracked := g.localTransactions.Load(conn)
+	if _, isEnlisted := g.branches.Load(conn); !isTracked && !isEnlisted {
+		// Unlike database/sql, pgx does not end a transaction with its context.
+		g.localTransactions.Store(conn, g.registration.TrackLocalTransaction(context.WithoutCancel(ctx)))
+	}
+}
+
+func (g *poolGuard) stopTracking(conn *pgx.Conn) {
+	if end, ok := g.localTransactions.LoadAndDelete(conn); ok {
+		end.(func())()
+	}
+}
+
 func (g *poolGuard) admit(ctx context.Context, conn *pgx.Conn, sql string) context.Context {
 	if ctx.Value(admittedKey{}) == conn {
 		return ctx
 	}
 	enlisted, ok := g.branches.Load(conn)
 	if !ok || enlisted.(*branch).isConnTheTests.Load() {
+		if conn.PgConn().TxStatus() != 'I' {
+			return rejectOnError(g.registration.AdmitInTransaction(ctx))
+		}
 		return rejectOnError(g.registration.Admit(ctx))
 	}
 	// The statement comes from the Conn or the LargeObjects of an enlisted transaction.

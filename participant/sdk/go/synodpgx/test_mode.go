@@ -16,6 +16,10 @@ func init() {
 	standin.Locators = append(standin.Locators, func(tx any) *standin.Redirection {
 		if tx, ok := tx.(pgx.Tx); ok {
 			if guard := guardOfConn(tx.Conn()); guard != nil {
+				// Scopes may begin inside the test's transaction.
+				if end, ok := guard.localTransactions.Load(tx.Conn()); ok {
+					end.(func())()
+				}
 				return standin.NewRedirection(guard.pool, tx, tx.Conn())
 			}
 		}

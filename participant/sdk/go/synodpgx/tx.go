@@ -83,7 +83,7 @@ func (tx *enlistedTx) CopyFrom(
 }
 
 func (tx *enlistedTx) Prepare(ctx context.Context, name, query string) (prepared *pgconn.StatementDescription, err error) {
-	err = tx.run(ctx, "", func(ctx context.Context) (err error) {
+	err = tx.run(ctx, query, func(ctx context.Context) (err error) {
 		prepared, err = tx.branch.conn.Prepare(ctx, name, query)
 		return err
 	})

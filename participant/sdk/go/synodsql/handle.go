@@ -43,7 +43,7 @@ func (c *enlistedConn) QueryContext(ctx context.Context, query string, args []dr
 
 func (c *enlistedConn) PrepareContext(ctx context.Context, query string) (driver.Stmt, error) {
 	prepared := &statement{conn: c, sql: query}
-	err := c.run(ctx, "", func(ctx context.Context) (err error) {
+	err := c.run(ctx, query, func(ctx context.Context) (err error) {
 		if prepared.Stmt, err = c.base.PrepareContext(ctx, query); err == nil {
 			c.branch.statements[prepared] = struct{}{}
 		}

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"regexp"
 	"sync"
 	"sync/atomic"
 
@@ -91,6 +92,8 @@ type pooledConn struct {
 	isUsed bool
 	// The connection may have an open transaction, and must not be reused.
 	isBroken bool
+	// Set while the borrower has an explicit transaction.
+	stopTracking func()
 }
 
 func (c *pooledConn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
@@ -106,7 +109,7 @@ func (c *pooledConn) QueryContext(ctx context.Context, query string, args []driv
 }
 
 func (c *pooledConn) PrepareContext(ctx context.Context, query string) (driver.Stmt, error) {
-	ctx, err := c.registration.Admit(ctx)
+	ctx, err := c.admit(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -123,7 +126,50 @@ func (c *pooledConn) BeginTx(ctx context.Context, options driver.TxOptions) (dri
 		return nil, err
 	}
 	c.isUsed = true
-	return c.begin(ctx, options)
+	tx, err := c.begin(ctx, options)
+	if err == nil {
+		c.onBegin(ctx)
+	}
+	return tx, err
+}
+
+func (c *pooledConn) admit(ctx context.Context) (context.Context, error) {
+	if c.stopTracking != nil {
+		return c.registration.AdmitInTransaction(ctx)
+	}
+	return c.registration.Admit(ctx)
+}
+
+func (c *pooledConn) onBegin(ctx context.Context) {
+	if c.stopTracking == nil {
+		c.stopTracking = c.registration.TrackLocalTransaction(ctx)
+	}
+}
+
+func (c *pooledConn) onEnd() {
+	if c.stopTracking != nil {
+		c.stopTracking()
+		c.stopTracking = nil
+	}
+}
+
+var (
+	beginStatement = regexp.MustCompile(`(?i)^\s*(begin\s*($|;|work|transaction|isolation|read)|start\s+transaction)`)
+	endStatement   = regexp.MustCompile(`(?i)^\s*(abort|commit|end|rollback)(\s+(work|transaction))?[\s;]*$`)
+)
+
+// trackSQL takes a statement that has succeeded, which may begin or end a transaction on an [sql.Conn].
+func (c *pooledConn) trackSQL(ctx context.Context, query string) {
+	if c.stopTracking == nil && beginStatement.MatchString(query) {
+		c.onBegin(context.WithoutCancel(ctx))
+	} else if c.stopTracking != nil && endStatement.MatchString(query) {
+		c.onEnd()
+	}
+}
+
+func (c *pooledConn) Close() error {
+	c.onEnd()
+	return c.baseConn.Close()
 }
 
 func (c *pooledConn) begin(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {
@@ -157,7 +203,9 @@ func (c *pooledConn) ResetSession(ctx context.Context) error {
 	return nil
 }
 
+// IsValid is called when the connection returns to its pool.
 func (c *pooledConn) IsValid() bool {
+	c.onEnd()
 	if validator, ok := c.baseConn.(driver.Validator); ok && !validator.IsValid() {
 		return false
 	}
@@ -166,7 +214,9 @@ func (c *pooledConn) IsValid() bool {
 
 func (c *pooledConn) exec(ctx context.Context, query string, send execFunc) (result driver.Result, err error) {
 	err = c.run(ctx, c.needsTransaction(ctx, query), func(ctx context.Context) (err error) {
-		result, err = send(ctx)
+		if result, err = send(ctx); err == nil {
+			c.trackSQL(ctx, query)
+		}
 		return standin.Report(c, query, err)
 	})
 	return result, err
@@ -195,7 +245,7 @@ func (c *pooledConn) needsTransaction(ctx context.Context, query string) bool {
 }
 
 func (c *pooledConn) run(ctx context.Context, inTransaction bool, send func(context.Context) error) error {
-	ctx, err := c.registration.Admit(ctx)
+	ctx, err := c.admit(ctx)
 	if err != nil {
 		// The statement may have been the ROLLBACK of a transaction that the borrower has begun with SQL.
 		c.isBroken = c.isBroken || c.isUsed
@@ -239,9 +289,13 @@ type pooledTx struct {
 	conn *pooledConn
 }
 
-func (tx pooledTx) Commit() error { return standin.Report(tx.conn, "COMMIT", tx.Tx.Commit()) }
+func (tx pooledTx) Commit() error {
+	tx.conn.onEnd()
+	return standin.Report(tx.conn, "COMMIT", tx.Tx.Commit())
+}
 
 func (tx pooledTx) Rollback() error {
+	tx.conn.onEnd()
 	err := standin.Report(tx.conn, "ROLLBACK", tx.Tx.Rollback())
 	if err != nil {
 		tx.conn.isBroken = true

@@ -29,6 +29,10 @@ func init() {
 		if conn == nil || err != nil {
 			return nil
 		}
+		if conn.stopTracking != nil {
+			// Scopes may begin inside the test's transaction.
+			conn.stopTracking()
+		}
 		return standin.NewRedirection(conn.db, tx, conn)
 	})
 }

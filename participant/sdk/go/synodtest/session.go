@@ -45,6 +45,7 @@ type request struct {
 	DeadlineMS                              int  `json:"deadline_ms"`
 	TimeoutMS                               int  `json:"timeout_ms"`
 	Error                                   *reportedError
+	Undone                                  struct{ Steps, Databases []string }
 }
 
 type reportedError struct {
@@ -145,7 +146,7 @@ func (s *session) serve(req request) fields {
 		s.barrierOutput = req.Output
 		return fields{"end": s.endScript}
 	case "decide":
-		s.decide()
+		s.decide(req)
 		return outcome(s.commits && s.opening.Mode != "read_only")
 	case "end":
 		return s.onEnd(req)
@@ -278,7 +279,7 @@ func (s *session) onBarrier(req request) fields {
 }
 
 // decide fixes the outcome of a scope whose work has succeeded. Its local transactions then commit or roll back.
-func (s *session) decide() {
+func (s *session) decide(req request) {
 	if s.isDecided {
 		return
 	}
@@ -286,6 +287,10 @@ func (s *session) decide() {
 	switch faults := s.agent.faults; {
 	case len(s.obstacles) > 0:
 		s.failure = s.obstacles[0].failure
+	// Only a real agent learns whether a call has written.
+	case len(req.Undone.Steps) > 0 || len(req.Undone.Databases) > 0:
+		s.failure = failure(http.StatusInternalServerError, "a savepoint was rolled back, but it contained a step or a write to "+
+			"another database, which would commit; move that work out of the savepoint, or let the error abort the transaction")
 	case s.gtid != "" && !s.isCallee() && !s.hasCaller && len(faults) > 0:
 		s.agent.faults = faults[1:]
 		s.commits = faults[0].commits
@@ -300,7 +305,7 @@ func (s *session) decide() {
 func (s *session) onEnd(req request) fields {
 	switch {
 	case req.Error == nil:
-		s.decide()
+		s.decide(req)
 	case len(s.obstacles) > 0:
 		s.failure = s.obstacles[0].failure
 	default:

@@ -79,7 +79,7 @@ func (f fixture) checkEcho(app http.Handler) {
 	f.expectStatus(app, "/conflict", 409, "sold out")
 	f.expectStatus(app, "/failed", 409, "sold out")
 	f.expectStatus(app, "/retryable", 503, "")
-	f.expectStatus(app, "/pool", 500, notEnlisted)
+	f.expectStatus(app, "/pool", 500, "the request failed; reference")
 	f.expectRows("created")
 }
 

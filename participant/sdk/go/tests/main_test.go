@@ -37,10 +37,6 @@ func TestMain(m *testing.M) {
 		return
 	}
 	gin.SetMode(gin.TestMode)
-	// The tests read right after a commit, for which a busy machine can need more than the default of 1 s.
-	if err := os.Setenv("SYNOD_VISIBILITY_TIMEOUT_MS", "10000"); err != nil {
-		log.Fatal(err)
-	}
 	// Some tests queue dozens of transactions for a small pool, which can take longer than the default of 5 s.
 	if err := os.Setenv("SYNOD_LOCK_TIMEOUT_MS", "120000"); err != nil {
 		log.Fatal(err)

@@ -140,10 +140,9 @@ func TestMistakeOfLosingTheContext(t *testing.T) {
 	right := func(ctx context.Context) error {
 		return sell(ctx, pool, "bolt")
 	}
-	s.abort(wrong)
-	s.expectBolts(9)
+	s.expectMisuse(s.run(wrong), noContext)
 	s.abort(right)
-	s.expectBolts(9)
+	s.expectBolts(10)
 }
 
 func TestMistakeOfNotRegistering(t *testing.T) {
@@ -281,10 +280,10 @@ func TestMistakeOfBeginningInALocalTransaction(t *testing.T) {
 		})
 		return err
 	}
-	s.expectError(wrong(t.Context()), errFailed, "")
-	s.expectBolts(9)
+	s.expectMisuse(wrong(t.Context()), enclosed)
+	s.expectBolts(10)
 	s.expectError(right(t.Context()), errFailed, "")
-	s.expectBolts(9)
+	s.expectBolts(10)
 }
 
 func TestMistakeOfNotWaitingForAGoroutine(t *testing.T) {

@@ -47,7 +47,8 @@ func TestIndependentTransactionsLeaveAConnectionForTheirOutsideWork(t *testing.T
 func TestConnectionWhoseRollbackWasRejectedIsNotReused(t *testing.T) {
 	withEachDriver(t, func(f fixture) {
 		conn := internal.Must(f.pool.Conn(f.Context()))
-		internal.Must(conn.ExecContext(f.Context(), "BEGIN"))
+		// No scope could begin in the goroutine of this transaction.
+		f.expectSuccess(inGoroutine(func() error { return errorOf(conn.ExecContext(f.Context(), "BEGIN")) }))
 		f.expectMisuse(f.run(func(ctx context.Context) error {
 			return errorOf(conn.ExecContext(ctx, "ROLLBACK"))
 		}), notEnlisted)

@@ -216,7 +216,7 @@ func TestGinWithoutItsMiddlewareFailsLoudly(t *testing.T) {
 	app := gin.New()
 	write := func(c *gin.Context) { insert(c, f.pool, "pool") }
 	app.POST("/join", synodgin.Join(f.client, synod.Required), write)
-	f.expectResponse(app, "/join", 500, "synodgin.Install")
+	f.expectResponse(app, "/join", 500, "the request failed; reference")
 	app.POST("/wrapped", write)
 	f.expectResponse(synodhttp.Middleware(f.client, synod.Routes{"/wrapped": synod.Required})(app), "/wrapped", 500, notEnlisted)
 	app.GET("/", func(c *gin.Context) {

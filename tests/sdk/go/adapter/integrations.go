@@ -104,7 +104,9 @@ func (h pgxHandle) publishMany(ctx context.Context, events []synod.Event) error 
 }
 
 func (h pgxHandle) begin(ctx context.Context) (handle, error) {
-	tx, err := h.db.(pgx.Tx).Begin(ctx)
+	tx, err := h.db.(interface {
+		Begin(context.Context) (pgx.Tx, error)
+	}).Begin(ctx)
 	return pgxHandle{tx}, err
 }
 
@@ -128,7 +130,7 @@ func (h sqlHandle) save(ctx context.Context, id string) error {
 	if h.engine == synod.MySQL {
 		return errorOf(h.db.ExecContext(ctx, "INSERT INTO ledger VALUES (?)", id))
 	}
-	return errorOf(withsql.New(h.db.(*sql.DB)).Save(ctx, id))
+	return errorOf(withsql.New(h.db.(withsql.DBTX)).Save(ctx, id))
 }
 
 func (h sqlHandle) publish(ctx context.Context, event synod.Event) error {
@@ -140,8 +142,26 @@ func (h sqlHandle) publishMany(ctx context.Context, events []synod.Event) error 
 }
 
 func (h sqlHandle) begin(ctx context.Context) (handle, error) {
-	tx, err := h.db.(*sql.DB).BeginTx(ctx, nil)
+	db, ok := h.db.(*sql.DB)
+	if !ok {
+		return beginNested(ctx, h)
+	}
+	tx, err := db.BeginTx(ctx, nil)
 	return sqlHandle{tx, h.engine}, err
+}
+
+// nestedHandle is a savepoint in a local transaction, for a library that cannot nest those.
+type nestedHandle struct{ handle }
+
+func beginNested(ctx context.Context, outer handle) (handle, error) {
+	return nestedHandle{outer}, outer.execute(ctx, "SAVEPOINT nested")
+}
+
+func (h nestedHandle) end(ctx context.Context, action string) error {
+	if action == "commit" {
+		return h.execute(ctx, "RELEASE SAVEPOINT nested")
+	}
+	return h.execute(ctx, "ROLLBACK TO SAVEPOINT nested")
 }
 
 func (h sqlHandle) end(ctx context.Context, action string) error {
@@ -186,7 +206,10 @@ func (h gormHandle) publishMany(ctx context.Context, events []synod.Event) error
 	return synodgorm.PublishMany(ctx, h.db, events)
 }
 
-func (h gormHandle) begin(context.Context) (handle, error) {
+func (h gormHandle) begin(ctx context.Context) (handle, error) {
+	if _, isLocal := h.db.Statement.ConnPool.(gorm.TxCommitter); isLocal {
+		return beginNested(ctx, h)
+	}
 	tx := h.db.Begin()
 	return gormHandle{tx}, tx.Error
 }

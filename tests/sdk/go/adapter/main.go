@@ -161,6 +161,16 @@ func route(ctx context.Context, path string, b body, response map[string]any) (e
 			response["visible"], response["gtid"] = result.Visible, result.GTID
 		}
 		return err
+	case "/enclosed":
+		local, err := pool.begin(ctx)
+		if err != nil {
+			return err
+		}
+		defer local.end(ctx, "rollback")
+		if err := local.execute(ctx, b.SQL); err != nil {
+			return err
+		}
+		return route(ctx, "/initiate", b, response)
 	case "/interrupt":
 		(*interrupt.Load())()
 	case "/resolve":

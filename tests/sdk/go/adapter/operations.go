@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"database/sql"
 	"encoding/json"
 	"errors"
 	"io"
@@ -28,7 +29,7 @@ type operation struct {
 	Hook, Topic, Key, Call, GRPC       string
 	Step, Lock, Note, Fail             string
 	Publish, Ops                       json.RawMessage
-	Spawn, Foreign                     []operation
+	Spawn, Foreign, Savepoint          []operation
 	Sleep                              int
 	Status, Count                      *int
 	Ignore, Discard                    bool
@@ -55,6 +56,8 @@ func perform(ctx context.Context, op operation, attempt int) error {
 		return synod.AfterCommit(ctx, func(ctx context.Context) error {
 			return cmp.Or(writeIfAsked(ctx, "", op.Hook), note(op.Hook, ""))
 		})
+	case op.On == "unregistered":
+		return executeUnregistered(ctx, op.SQL)
 	case op.Database != "" || op.Keep != "" || op.Local != "":
 		return useDatabase(ctx, op)
 	case op.Discard:
@@ -72,8 +75,13 @@ func perform(ctx context.Context, op operation, attempt int) error {
 	case op.Spawn != nil:
 		return spawn(ctx, op.Spawn)
 	case op.Foreign != nil:
-		// A goroutine inherits nothing, so it makes no difference which one runs this.
-		return transact(context.Background(), func(ctx context.Context) error { return work(ctx, op.Foreign, 0) })
+		result := make(chan error)
+		go func() {
+			result <- transact(context.Background(), func(ctx context.Context) error { return work(ctx, op.Foreign, 0) })
+		}()
+		return <-result
+	case op.Savepoint != nil:
+		return inSavepoint(ctx, op, attempt)
 	case op.Step != "":
 		return errorOf(payment(ctx, op.Step))
 	case op.Lock != "":
@@ -89,13 +97,15 @@ func perform(ctx context.Context, op operation, attempt int) error {
 }
 
 func useDatabase(ctx context.Context, op operation) (err error) {
-	db := databases[cmp.Or(op.Database, op.Keep, "a")]
-	h := db.pool
+	name := cmp.Or(op.Database, op.Keep, "a")
+	h := databases[name].pool
 	switch op.On {
 	case "outside":
 		ctx = synod.Outside(ctx)
+	case "detached":
+		ctx = context.Background()
 	case "":
-		if h, err = db.enlist(ctx); err != nil {
+		if h, err = enlist(ctx, name); err != nil {
 			return err
 		}
 	}
@@ -130,6 +140,42 @@ func useDatabase(ctx context.Context, op operation) (err error) {
 		return local.end(ctx, op.End)
 	}
 	return nil
+}
+
+func inSavepoint(ctx context.Context, op operation, attempt int) error {
+	h, err := enlist(ctx, "a")
+	if err != nil {
+		return err
+	}
+	local, err := h.begin(ctx)
+	if err != nil {
+		return err
+	}
+	if err := work(context.WithValue(ctx, savepointKey{}, local), op.Savepoint, attempt); err != nil {
+		return errors.Join(err, local.end(ctx, "rollback"))
+	}
+	return local.end(ctx, op.End)
+}
+
+// savepointKey carries the local transaction in which the statements on the database a must run.
+type savepointKey struct{}
+
+func enlist(ctx context.Context, name string) (handle, error) {
+	if local, ok := ctx.Value(savepointKey{}).(handle); ok && name == "a" {
+		return local, nil
+	}
+	return databases[name].enlist(ctx)
+}
+
+func executeUnregistered(ctx context.Context, query string) error {
+	url := os.Getenv("DATABASE_A")
+	driver := "pgx"
+	if internal.EngineOf(url) == synod.MySQL {
+		driver = "mysql"
+	}
+	pool := internal.Must(sql.Open(driver, internal.DSN(url)))
+	defer pool.Close()
+	return errorOf(pool.ExecContext(ctx, query))
 }
 
 func spawn(ctx context.Context, ops []operation) error {

@@ -1,0 +1,83 @@
+package synod
+
+// Keeps personal data out of what the agent gets, and internal text out of public responses.
+
+import (
+	"cmp"
+	"crypto/rand"
+	"encoding/hex"
+	"errors"
+	"log/slog"
+	"net/url"
+	"reflect"
+	"regexp"
+	"strings"
+	"sync/atomic"
+)
+
+// The logger of the latest [Client]. The code that responds with an error often has no client.
+var latestLogger atomic.Pointer[slog.Logger]
+
+// PublicMessage returns the text with which to report an error to a request that carries no transaction, whose client may be
+// a stranger. That is only a reference, which it logs together with the error. The error of [NotJoined] keeps its message.
+func PublicMessage(err error) string {
+	var own *Error
+	if errors.As(err, &own) && own.isForCaller {
+		return own.Message
+	}
+	var random [8]byte
+	// Without a source of randomness, the log still has the error.
+	_, _ = rand.Read(random[:])
+	reference := hex.EncodeToString(random[:])
+	cmp.Or(latestLogger.Load(), slog.Default()).Warn("a request failed", "reference", reference, "error", err)
+	return "the request failed; reference " + reference
+}
+
+// The texts of the errors of pgx, go-sql-driver/mysql and lib/pq, which remain after wrapping one with %v.
+var databaseErrorText = regexp.MustCompile(`(ERROR|FATAL): .*\(SQLSTATE (\w{5})\)|\bError (\d{4})(?: \(\w{5}\))?: |\bpq: `)
+
+// summarize returns an error's text without what operators must not see: SQL parameters, and the path of a request.
+func summarize(err error, code string) string {
+	var own *Error
+	if code != "" && errors.As(err, &own) && own.Kind == ErrUsage {
+		return own.Error()
+	} else if code != "" {
+		return "database error " + code
+	}
+	text := err.Error()
+	if match := databaseErrorText.FindStringSubmatch(text); match != nil {
+		return strings.TrimSpace("database error " + match[2] + match[3])
+	}
+	var request *url.Error
+	if errors.As(err, &request) {
+		if target, err := url.Parse(request.URL); err == nil {
+			text = strings.ReplaceAll(text, request.URL, target.Scheme+"://"+target.Host)
+		}
+	}
+	return firstLine(text)
+}
+
+// firstLine omits the other lines, which may hold SQL parameters.
+func firstLine(text string) string {
+	summary, _, _ := strings.Cut(text, "\n")
+	return summary[:min(len(summary), maxSummaryBytes)]
+}
+
+// namesIn returns the table and the constraint in an error of pgx or lib/pq, whose packages this module does not import.
+func namesIn(err error) (table, constraint string) {
+	var postgres interface{ SQLState() string }
+	if !errors.As(err, &postgres) {
+		return "", ""
+	}
+	fields := reflect.Indirect(reflect.ValueOf(postgres))
+	if fields.Kind() != reflect.Struct {
+		return "", ""
+	}
+	text := func(name string) string {
+		if field := fields.FieldByName(name); field.Kind() == reflect.String {
+			return field.String()
+		}
+		return ""
+	}
+	return cmp.Or(text("TableName"), text("Table")), cmp.Or(text("ConstraintName"), text("Constraint"))
+}
