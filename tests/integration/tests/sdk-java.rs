@@ -9,7 +9,7 @@ use synod_processes::process::{ChildProcess, ReservedPort, binary, command, comm
 use synod_processes::{eventually, wait_for_listener};
 use synod_sdk_tests::sql::Sql;
 use synod_sdk_tests::tutorial::{Tutorial, code, guide, jdbc_url, shell, succeed};
-use synod_sdk_tests::{Adapter, Engine, World, grpc, sdk_tests};
+use synod_sdk_tests::{Adapter, Engine, Escape, World, grpc, sdk_tests};
 use tokio::process::Command;
 
 static GUIDE: LazyLock<String> = LazyLock::new(|| guide("java"));
@@ -45,12 +45,12 @@ fn boot4() -> Command {
 
 sdk_tests! {
     &GUIDE;
-    jdbc_on_postgres: Postgres "jdbc-postgresql" plain [Application],
-    jdbc_template_on_mariadb: MariaDb "template-mariadb feign" boot4,
-    jooq_on_postgres: Postgres "jooq-postgresql druid dynamic interface" boot4,
-    jpa_on_mysql: MySql "jpa-mysql resttemplate" boot3,
-    jpa_on_postgres: Postgres "jpa-postgresql restclient" boot4 [Agent],
-    mybatis_on_mysql: MySql "mybatis-mysql druid dynamic feign" boot3,
+    jdbc_on_postgres: Postgres "jdbc-postgresql" plain {Unregistered} [Application],
+    jdbc_template_on_mariadb: MariaDb "template-mariadb feign" boot4 {Unregistered},
+    jooq_on_postgres: Postgres "jooq-postgresql druid dynamic interface" boot4 {Unregistered},
+    jpa_on_mysql: MySql "jpa-mysql resttemplate" boot3 {Unregistered},
+    jpa_on_postgres: Postgres "jpa-postgresql restclient" boot4 {Unregistered} [Agent],
+    mybatis_on_mysql: MySql "mybatis-mysql druid dynamic feign" boot3 {Unregistered},
 }
 
 #[tokio::test]
@@ -61,7 +61,7 @@ async fn grpc_calls_work_with_tonic() {
             engine,
             integration,
             command,
-            undetected: &[],
+            undetected: &[Escape::Unregistered],
         })
         .await,
     )

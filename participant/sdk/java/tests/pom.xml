@@ -128,8 +128,6 @@
         <version>3.6.1</version>
         <configuration>
           <environmentVariables>
-            <!-- The tests read right after a commit, for which a busy machine can need more than the default of 1 s. -->
-            <SYNOD_VISIBILITY_TIMEOUT_MS>10000</SYNOD_VISIBILITY_TIMEOUT_MS>
             <!-- Some tests queue dozens of transactions for a small pool, which can take longer than the default of 5 s. -->
             <SYNOD_LOCK_TIMEOUT_MS>120000</SYNOD_LOCK_TIMEOUT_MS>
           </environmentVariables>

@@ -17,6 +17,7 @@ import example.synod.Synod;
 import example.synod.SynodException;
 import example.synod.Transaction;
 import example.synod.TransactionOptions;
+import example.synod.Work;
 import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.lang.reflect.Field;
@@ -25,6 +26,7 @@ import java.net.HttpURLConnection;
 import java.net.URI;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.sql.Savepoint;
 import java.sql.Statement;
 import java.time.Duration;
 import java.util.Collections;
@@ -32,6 +34,8 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
 import java.util.concurrent.FutureTask;
 import javax.sql.DataSource;
 import org.springframework.jdbc.core.JdbcTemplate;
@@ -100,6 +104,20 @@ public abstract class Operations implements Step<String, Void> {
     protected abstract Connection connection(String database) throws SQLException;
 
     protected abstract void runLocalTransaction(String sql, String end) throws SQLException;
+
+    /** Runs work in the library's own nested transaction on {@code a}. */
+    protected void runInSavepoint(Work<?, Exception> work, boolean commits) throws Exception {
+        Connection connection = connection("a");
+        Savepoint savepoint = connection.setSavepoint();
+        work.run();
+        if (commits) connection.releaseSavepoint(savepoint);
+        else connection.rollback(savepoint);
+    }
+
+    /** Runs a statement and then the work in the library's own local transaction on {@code a}, and rolls that back. */
+    protected abstract void enclose(String sql, Work<?, Exception> work) throws Exception;
+
+    protected abstract Executor executor();
 
     protected abstract void call(String url, String body, boolean discards) throws Exception;
 
@@ -201,6 +219,8 @@ public abstract class Operations implements Step<String, Void> {
                 response.put("outcome", synod.resolve(body.path("gtid").asText()) ? "committed" : "aborted");
             case "late" -> execute(kept, body.path("sql").asText());
             case "local" -> executeOnPool("a", body.path("sql").asText());
+            case "enclosed" ->
+                enclose(body.path("sql").asText(), () -> initiate(body.path("ops"), TransactionOptions.DEFAULTS));
             case "unmarked/join" -> executeOnPool("a", body.at("/ops/0/sql").asText());
             case "reset" -> returnToFirstAgent();
             default -> {
@@ -253,6 +273,11 @@ public abstract class Operations implements Step<String, Void> {
         if (op.has("local")) {
             runLocalTransaction(op.path("local").asText(), op.path("end").asText());
         }
+        if (op.has("savepoint")) {
+            runInSavepoint(
+                    () -> work(op.path("savepoint"), attempt),
+                    op.path("end").asText().equals("commit"));
+        }
         if (op.has("spawn")) throw new UnsupportedOperationException("a transaction belongs to one thread");
         if (op.has("foreign")) {
             var task = new FutureTask<>(() -> initiate(op.path("foreign"), TransactionOptions.DEFAULTS));
@@ -296,6 +321,14 @@ public abstract class Operations implements Step<String, Void> {
     private void executeOn(String target, String database, String sql) throws SQLException {
         switch (target) {
             case "pool" -> executeOnPool(database, sql);
+            case "detached" ->
+                CompletableFuture.runAsync(() -> executeOnPool(database, sql), executor())
+                        .join();
+            case "unregistered" -> {
+                try (HikariDataSource unregistered = pool(INTEGRATION[1], System.getenv("DATABASE_A"), 1)) {
+                    new JdbcTemplate(unregistered).execute(sql);
+                }
+            }
             case "outside" ->
                 synod.outside(() -> {
                     executeOnPool(database, sql);

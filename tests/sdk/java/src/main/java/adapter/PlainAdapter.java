@@ -13,6 +13,7 @@ import example.synod.Synod;
 import example.synod.SynodException;
 import example.synod.Transaction;
 import example.synod.TransactionOptions;
+import example.synod.Work;
 import example.synod.grpc.SynodClientInterceptor;
 import example.synod.grpc.SynodServerInterceptor;
 import io.grpc.CallOptions;
@@ -38,12 +39,17 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.List;
+import java.util.concurrent.Executor;
 import java.util.concurrent.Executors;
+import java.util.concurrent.ForkJoinPool;
 
 /** The adapter without Spring: JDBC, the JDK's HTTP server and client, and with {@code grpc-DRIVER} also grpc-java. */
 public final class PlainAdapter extends Operations {
     private final HttpClient http =
             HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
+
+    /** A savepoint's block must use the connection that has set it. */
+    private final ThreadLocal<Connection> savepointConnection = new ThreadLocal<>();
 
     private PlainAdapter() {
         super(Synod.builder().build(), Synod.register(pool("a"), "a"), Synod.register(pool("b"), "b"));
@@ -126,7 +132,19 @@ public final class PlainAdapter extends Operations {
 
     @Override
     protected Connection connection(String database) {
-        return ((RegisteredPool) databases.get(database)).enlist();
+        boolean isInSavepoint = database.equals("a") && savepointConnection.get() != null;
+        return isInSavepoint ? savepointConnection.get() : ((RegisteredPool) databases.get(database)).enlist();
+    }
+
+    @Override
+    protected void runInSavepoint(Work<?, Exception> work, boolean commits) throws Exception {
+        Connection outer = savepointConnection.get();
+        savepointConnection.set(connection("a"));
+        try {
+            super.runInSavepoint(work, commits);
+        } finally {
+            savepointConnection.set(outer);
+        }
     }
 
     @Override
@@ -136,6 +154,25 @@ public final class PlainAdapter extends Operations {
         execute(connection, sql);
         if (end.equals("commit")) connection.commit();
         if (end.equals("rollback")) connection.rollback();
+    }
+
+    @Override
+    protected void enclose(String sql, Work<?, Exception> work) throws Exception {
+        try (Connection connection = databases.get("a").getConnection()) {
+            connection.setAutoCommit(false);
+            try {
+                execute(connection, sql);
+                work.run();
+            } finally {
+                connection.rollback();
+            }
+        }
+    }
+
+    /** The JDK's executors have no hook, so the application guards its tasks. */
+    @Override
+    protected Executor executor() {
+        return task -> ForkJoinPool.commonPool().execute(Synod.guardTask(task));
     }
 
     @Override

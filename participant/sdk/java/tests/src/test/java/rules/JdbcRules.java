@@ -131,7 +131,10 @@ abstract class JdbcRules {
                 Statement statement = earlier.createStatement()) {
             statement.execute("BEGIN");
             write(earlier, "undone");
-            assertRejected("borrowed outside it", () -> statement.execute("ROLLBACK"));
+            synod.outside(() -> {
+                assertRejected("borrowed outside it", () -> statement.execute("ROLLBACK"));
+                return null;
+            });
         }
         assertThat(log()).isEmpty();
     }

@@ -133,8 +133,20 @@ class MistakesTest {
 
         @PostMapping("/synchronized")
         @SynodJoin
-        synchronized void reserveUnderMonitor() {
+        void reserveUnderMonitor() {
+            sellInTurn();
+        }
+
+        synchronized void sellInTurn() {
             db.update(WRITE, db.queryForObject(READ, Integer.class) - 1);
+        }
+
+        @PostMapping("/block")
+        @SynodJoin
+        void reserveInBlock() {
+            synchronized (this) {
+                db.update(WRITE, db.queryForObject(READ, Integer.class) - 1);
+            }
         }
 
         @PostMapping("/locked")
@@ -217,6 +229,11 @@ class MistakesTest {
         void remind(Message message) {
             TENANTS.add(message.headers().get("tenant"));
         }
+    }
+
+    static class SynchronizedOrders {
+        @SynodTransactional
+        synchronized void place() {}
     }
 
     static class Checkout {
@@ -388,7 +405,13 @@ class MistakesTest {
 
     @Test
     void protectingARowWithAMonitor() {
-        orderTwice("/synchronized");
+        assertThatThrownBy(() -> commit(() -> post("/synchronized"))).hasMessageContaining("unlocks before the commit");
+        Boot.with("")
+                .withBean(DataSource.class, () -> Databases.pool(URL))
+                .withBean(SynchronizedOrders.class)
+                .run(context ->
+                        assertThat(context).getFailure().hasMessageContaining("would unlock before its commit"));
+        orderTwice("/block");
         assertThat(bolts()).isEqualTo(9);
         orderTwice("/locked");
         assertThat(bolts()).isEqualTo(7);

@@ -291,7 +291,7 @@ class ServerTest {
                     .hasMessageStartingWith("400");
         }
         assertThatThrownBy(() -> post("/void")).hasMessageStartingWith("400");
-        assertThatThrownBy(() -> post("/optional/uncommittable")).hasMessageContaining("never completes");
+        assertThatThrownBy(() -> post("/optional/uncommittable")).hasMessageContaining("the request failed; reference");
         assertThat(post("/optional/handled").getBody()).isEqualTo("failed");
         assertThat(synod.transaction(() -> {
                             post("/optional/done");

@@ -14,6 +14,7 @@ import example.synod.Message;
 import example.synod.Synod;
 import example.synod.Transaction;
 import example.synod.TransactionOptions;
+import example.synod.Work;
 import example.synod.spring.Outbox;
 import example.synod.spring.SynodJoin;
 import example.synod.spring.SynodListener;
@@ -25,6 +26,7 @@ import java.net.URI;
 import java.sql.Connection;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.Executor;
 import javax.sql.DataSource;
 import org.apache.ibatis.annotations.Mapper;
 import org.apache.ibatis.annotations.Update;
@@ -43,6 +45,7 @@ import org.springframework.http.ResponseEntity;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceUtils;
 import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.scheduling.concurrent.ThreadPoolTaskExecutor;
 import org.springframework.stereotype.Component;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
@@ -99,6 +102,11 @@ public class SpringAdapter {
     @Bean
     DataSource b() {
         return Operations.pool("b");
+    }
+
+    @Bean
+    ThreadPoolTaskExecutor executor() {
+        return new ThreadPoolTaskExecutor();
     }
 
     @Bean(defaultCandidate = false)
@@ -238,6 +246,40 @@ public class SpringAdapter {
             execute("a", sql);
             if (end.equals("commit")) manager.commit(status);
             if (end.equals("rollback")) manager.rollback(status);
+        }
+
+        @Override
+        protected void runInSavepoint(Work<?, Exception> work, boolean commits) throws Exception {
+            // JPA has no savepoints, but its connection has.
+            if (LIBRARY.equals("jpa")) super.runInSavepoint(work, commits);
+            else runInTransaction(TransactionDefinition.PROPAGATION_NESTED, work, commits);
+        }
+
+        @Override
+        protected void enclose(String sql, Work<?, Exception> work) throws Exception {
+            Work<?, Exception> both = () -> {
+                execute("a", sql);
+                return work.run();
+            };
+            runInTransaction(TransactionDefinition.PROPAGATION_REQUIRED, both, false);
+        }
+
+        private void runInTransaction(int propagation, Work<?, Exception> work, boolean commits) throws Exception {
+            PlatformTransactionManager manager = beans.getBean("transactionManager", PlatformTransactionManager.class);
+            TransactionStatus status = manager.getTransaction(new DefaultTransactionDefinition(propagation));
+            try {
+                work.run();
+            } catch (Exception error) {
+                manager.rollback(status);
+                throw error;
+            }
+            if (commits) manager.commit(status);
+            else manager.rollback(status);
+        }
+
+        @Override
+        protected Executor executor() {
+            return beans.getBean("executor", Executor.class);
         }
 
         @Override

@@ -24,4 +24,9 @@ public class AbortedException extends SynodException {
     public String reason() {
         return reason;
     }
+
+    @Override
+    SynodException withMessage(String message) {
+        return new AbortedException(message, status(), reason, null);
+    }
 }

@@ -10,4 +10,13 @@ public final class AfterCommitException extends SynodException {
                 null);
         addSuppressed(problem);
     }
+
+    private AfterCommitException(String message) {
+        super(message, 500, null);
+    }
+
+    @Override
+    SynodException withMessage(String message) {
+        return new AfterCommitException(message);
+    }
 }

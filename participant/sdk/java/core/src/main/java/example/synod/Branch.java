@@ -32,6 +32,10 @@ final class Branch {
 
     /** The number of statements that may have written, through any handle. */
     long statementCount;
+    /** Whether the application has started a statement, which may have taken a snapshot. */
+    boolean hasStatements;
+    /** The agent's name for the database, once the branch is enlisted. */
+    String database;
     /** The proof that the end script has run, or null. */
     String receipt;
 
@@ -116,6 +120,7 @@ final class Branch {
             Reply scripts = scope.enlistments.isRejected(pool) ? scope.enlistments.takeScripts(this) : null;
             setIsolation(level);
             if (scripts == null) scripts = scope.enlistments.takeScripts(this);
+            database = scripts.get("database").asString();
             runner = new ScriptRunner(connection, scripts);
             endReply = scripts;
             state = State.ENLISTED;

@@ -12,17 +12,21 @@ import java.sql.SQLTransientConnectionException;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Objects;
+import java.util.regex.Pattern;
 import java.util.stream.Stream;
 
 /** A connection to the agent. {@code participant/sdk/protocol.md} specifies what it carries. */
 abstract class Channel {
     /** For connecting, and for a request that the agent answers from memory. */
     static final long TIMEOUT_MS = 5_000;
-    /** After the deadline, the agent may still wait 15 s for an outcome. */
-    static final long END_GRACE_MS = 20_000;
+    /** After the deadline, the agent may still wait 15 s for an outcome, and then 10 s until the commit is visible. */
+    static final long END_GRACE_MS = 30_000;
 
     /** Limits the search through the causes of an exception, which may form a cycle. */
     static final int MAX_CAUSES = 16;
+
+    /** HTTP clients quote a request's URL, whose path and query may hold personal data. A link to the manual is kept. */
+    private static final Pattern URL_PATH = Pattern.compile("(https?://[^\\s/\"]+)/(?![^\\s\"]*\\.md\\b)[^\\s\"\\]]+");
 
     /** The protocol's encoding must not depend on the application's settings. */
     static final JsonCodec JSON = JsonCodec.standard();
@@ -78,6 +82,7 @@ abstract class Channel {
         boolean retryable = false;
         boolean permanent = false;
         String code = null;
+        Map<String, String> names = new HashMap<>();
         Throwable cause = error;
         for (int depth = 0; cause != null && depth < MAX_CAUSES; depth++, cause = cause.getCause()) {
             permanent |= cause instanceof PermanentException;
@@ -88,19 +93,22 @@ abstract class Channel {
                 if (retryable || !(cause.getCause() instanceof SQLException)) break;
             } else if (cause instanceof SQLException sql) {
                 shown = sql;
-                code = sql.getErrorCode() > 0 ? String.valueOf(sql.getErrorCode()) : sql.getSQLState();
+                // A driver's wrapper, or the cause of its error, may lack the code.
+                if (DatabaseErrors.codeOf(sql) != null) code = DatabaseErrors.codeOf(sql);
+                names.putAll(DatabaseErrors.namesIn(sql));
                 retryable |= isConnectionError(sql);
             }
         }
         // The other lines may hold SQL parameters, which operators must not see.
-        String text = shown instanceof SynodException ? shown.getMessage() : shown.toString();
-        String summary = text.lines().findFirst().orElse("");
+        String summary = DatabaseErrors.firstLineOf(DatabaseErrors.messageOf(shown));
+        summary = URL_PATH.matcher(summary).replaceAll("$1/...");
         // The agent rejects half a surrogate pair.
         summary =
                 new String(summary.substring(0, Math.min(summary.length(), 500)).getBytes(UTF_8), UTF_8);
         Map<String, Object> described = new HashMap<>(Map.of("message", summary, "retryable", retryable));
         described.put("permanent", permanent);
         described.put("code", code);
+        described.putAll(names);
         if (shown instanceof RetryableException own && RetryableException.OVERLOAD.equals(own.reason())) {
             described.put("overloaded", true);
         }

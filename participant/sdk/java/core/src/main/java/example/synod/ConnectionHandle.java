@@ -13,7 +13,6 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
-import java.util.regex.Pattern;
 
 /**
  * Implements {@link EnlistedConnection} on a {@link Branch}. Settings and {@code close} affect only the handle, so a
@@ -26,16 +25,6 @@ final class ConnectionHandle implements InvocationHandler {
      */
     private static final Set<String> INQUIRIES =
             Set.of("getTransactionIsolation", "getHoldability", "getNetworkTimeout", "isValid", "isWrapperFor");
-
-    /** With other words after it, BEGIN starts a compound statement. */
-    private static final Pattern BEGINS_TRANSACTION = Pattern.compile(
-            "\\s*(BEGIN\\s*($|;|WORK|TRANSACTION|ISOLATION|READ)|START\\s+TRANSACTION"
-                    + "|(ROLLBACK|ABORT)\\s+(WORK\\s+|TRANSACTION\\s+)?AND\\s+CHAIN)",
-            Pattern.CASE_INSENSITIVE);
-
-    /** The database keeps these from committing a real branch, but not a local transaction of the test mode. */
-    private static final Pattern ENDS_TRANSACTION = Pattern.compile(
-            "\\s*(COMMIT\\b|(END|ROLLBACK|ABORT)(\\s+(WORK|TRANSACTION))?\\s*($|;))", Pattern.CASE_INSENSITIVE);
 
     final EnlistedConnection proxy = JdbcProxies.create(EnlistedConnection.class, this);
     private final Scope scope;
@@ -123,7 +112,8 @@ final class ConnectionHandle implements InvocationHandler {
         } else if (!hasOnlyRead()) {
             throw scope.reject(
                     "the work called commit on an enlisted connection, which Synod commits when the work returns; "
-                            + "remove the local transaction, or use Synod.outside for work that must commit alone");
+                            + "remove the local transaction, or use Synod.outside for work that must commit alone; "
+                            + "in Spring, inject a transaction manager as PlatformTransactionManager, and not by its class");
         }
     }
 
@@ -146,6 +136,7 @@ final class ConnectionHandle implements InvocationHandler {
                     + "use one connection from the savepoint until its rollback");
         }
         branch.rollbackTo(savepoint);
+        scope.savepoints.onRollback(branch, savepoint);
     }
 
     private long statementsOfOthers(Branch branch) {
@@ -175,11 +166,16 @@ final class ConnectionHandle implements InvocationHandler {
         branch.select(selection);
         Object result = JdbcProxies.call(connection, method, arguments);
         if (result instanceof Statement statement) branch.track(statement);
-        if (result instanceof Savepoint savepoint) savepoints.put(savepoint, statementsOfOthers(branch));
-        return JdbcProxies.wrapResult(result, method, proxy, proxy, this::execute);
+        if (result instanceof Savepoint savepoint) {
+            savepoints.put(savepoint, statementsOfOthers(branch));
+            scope.savepoints.onSet(branch, savepoint);
+        }
+        if (name.equals("releaseSavepoint")) scope.savepoints.onRelease(branch, arguments[0]);
+        String sql = JdbcProxies.preparedSqlOf(method, arguments);
+        return JdbcProxies.wrapResult(result, method, sql, proxy, proxy, this::execute);
     }
 
-    private Object execute(Object target, Method method, Object[] arguments) throws Throwable {
+    private Object execute(Object target, Method method, Object[] arguments, String sql) throws Throwable {
         if (method.getName().equals("close")) {
             closeResults((AutoCloseable) target);
             return null;
@@ -192,16 +188,20 @@ final class ConnectionHandle implements InvocationHandler {
         Branch branch = scope.branchOf(pool);
         if (arguments != null) rejectRawTransaction(arguments[0]);
         for (Work<?, ?> check : checks) check.run();
+        scope.synod.framework.beforeStatement(scope, () -> Sql.mayWrite(sql));
         // This renews the network timeout.
         branch.borrow();
         if (target instanceof Statement statement) Branch.drain(statement);
         branch.select(selection);
+        branch.hasStatements = true;
+        scope.savepoints.beforeStatement(branch, sql);
         if (!readOnly) {
             statementCount++;
             branch.statementCount++;
             if (!autoCommit) scope.uncommittedHandles.add(this);
         }
         Object result = JdbcProxies.call(target, method, arguments);
+        scope.savepoints.afterStatement(branch, sql);
         // Only the result of `execute` shows whether its statement has written.
         boolean hasUpdateCount = Boolean.FALSE.equals(result);
         if (readOnly && hasUpdateCount && ((Statement) target).getUpdateCount() > 0) {
@@ -212,11 +212,12 @@ final class ConnectionHandle implements InvocationHandler {
 
     private void rejectRawTransaction(Object sql) {
         if (!(sql instanceof String text)) return;
-        if (scope.standIn() != null && ENDS_TRANSACTION.matcher(text).lookingAt()) {
+        // The database keeps such SQL from committing a real branch, but not a local transaction of the test mode.
+        if (scope.standIn() != null && Sql.endsTransaction(text)) {
             throw scope.reject("the work ended its transaction with SQL on an enlisted connection; "
                     + "remove the statement, since Synod commits when the work returns");
         }
-        if (BEGINS_TRANSACTION.matcher(text).lookingAt()) {
+        if (Sql.beginsTransaction(text)) {
             throw scope.reject("the work began a transaction with SQL on an enlisted connection, "
                     + "where Synod cannot track it; use a savepoint to undo only a part of the work");
         }

@@ -72,13 +72,23 @@ final class Enlistments {
         });
     }
 
+    /** Sends {@code lock} with the branches that precede it, whose snapshots could hide the previous holder's writes. */
+    Reply sendLock(Request lock) {
+        return scope.exclusively(() -> scope.request(lock.with("branches", report(true))));
+    }
+
     /** Returns the field {@code branches} of a request, or null if the agent expects none. */
     Map<String, Object> report() {
+        return report(false);
+    }
+
+    private Map<String, Object> report(boolean isForLock) {
         if (!offers.isPresent()) return null;
         Map<String, Object> reports = new HashMap<>();
         byDatabase.forEach((database, enlistment) -> {
             Map<String, Object> report = new HashMap<>(Map.of("start_us", enlistment.startUs));
             if (enlistment.branch.receipt != null) report.put("receipt", enlistment.branch.receipt);
+            if (isForLock) report.put("has_statements", enlistment.branch.hasStatements);
             reports.put(database, report);
         });
         return reports;

@@ -20,4 +20,14 @@ public final class InDoubtException extends SynodException {
     public String gtid() {
         return gtid;
     }
+
+    private InDoubtException(String message) {
+        super(message, 500, null);
+        this.gtid = null;
+    }
+
+    @Override
+    SynodException withMessage(String message) {
+        return new InDoubtException(message);
+    }
 }

@@ -30,6 +30,7 @@ public final class IncomingCall {
      * Rejects a request that carries a transaction to a route that does not join, whose handler would commit on its
      * own.
      *
+     * @param route the route's pattern or its handler's name
      * @param header returns a header of the request, or null
      * @param remedy how to mark a route in this framework, such as "add @SynodJoin to it"
      * @throws AbortedException with the status 400
@@ -50,9 +51,15 @@ public final class IncomingCall {
      *
      * @param status the HTTP status of the held response, or {@link #NO_RESPONSE}
      * @param error the handler's exception, even if the framework has turned it into a response, or null
-     * @return the error to send in place of the handler's response, if Synod knows more than the handler, or if a proxy would repeat a step after that response
+     * @return the error to send in place of the handler's response, if Synod knows more than the handler, or if a proxy would repeat a step after that response.
+     *     It is {@linkplain SynodException#conceal concealed} if the request has carried no transaction.
      */
     public Optional<SynodException> end(int status, Throwable error) {
+        Optional<SynodException> replacement = endScope(status, error);
+        return scope.kind() == Scope.Kind.INITIATOR ? replacement.map(SynodException::conceal) : replacement;
+    }
+
+    private Optional<SynodException> endScope(int status, Throwable error) {
         // A browser takes the redirect after its POST for a success, but a transaction's caller does not.
         boolean claimsSuccess = status / 100 == 2 || (status / 100 == 3 && scope.kind() == Scope.Kind.INITIATOR);
         Throwable failure = error;

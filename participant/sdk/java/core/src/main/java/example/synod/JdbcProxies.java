@@ -20,6 +20,17 @@ final class JdbcProxies {
 
     private static final Set<String> ROW_WRITES = Set.of("insertRow", "updateRow", "deleteRow");
 
+    /** Receives each call that runs or queues SQL, and each {@code close}. */
+    @FunctionalInterface
+    interface StatementExecutor {
+        /**
+         * Makes the call on the driver's object.
+         *
+         * @param sql the statement's text, or null for a batch of several texts and for a result set's write
+         */
+        Object execute(Object target, Method method, Object[] arguments, String sql) throws Throwable;
+    }
+
     private JdbcProxies() {}
 
     static <T> T create(Class<T> type, InvocationHandler handler) {
@@ -30,11 +41,15 @@ final class JdbcProxies {
      * Wraps a method's result if it is a statement, a result set or metadata.
      *
      * @param parent the proxy on which the method was called
-     * @param executor receives each call that runs or queues SQL and each {@code close}, with the driver's object as
-     *     the first argument
+     * @param preparedSql the SQL that the method was given, or null
      */
     static Object wrapResult(
-            Object result, Method creator, Object parent, Connection connection, InvocationHandler executor) {
+            Object result,
+            Method creator,
+            String preparedSql,
+            Object parent,
+            Connection connection,
+            StatementExecutor executor) {
         if (result == null || !CHILD_TYPES.contains(creator.getReturnType())) return result;
         return create(creator.getReturnType(), (self, method, arguments) -> {
             String name = method.getName();
@@ -44,11 +59,17 @@ final class JdbcProxies {
             if (unwrapsTo(self, method, arguments)) return self;
             boolean runsSql = name.startsWith("execute") || ROW_WRITES.contains(name);
             boolean queuesSql = name.equals("addBatch") && arguments != null;
+            String sql = arguments != null && arguments[0] instanceof String text ? text : preparedSql;
             Object value = runsSql || queuesSql || name.equals("close")
-                    ? executor.invoke(result, method, arguments)
+                    ? executor.execute(result, method, arguments, sql)
                     : call(result, method, arguments);
-            return wrapResult(value, method, self, connection, executor);
+            return wrapResult(value, method, null, self, connection, executor);
         });
+    }
+
+    /** Returns the SQL in a call of a connection's method, or null if that prepares no statement. */
+    static String preparedSqlOf(Method method, Object[] arguments) {
+        return method.getName().startsWith("prepare") ? (String) arguments[0] : null;
     }
 
     /** Returns whether this is a call of {@code unwrap} with a type that the proxy itself has. */

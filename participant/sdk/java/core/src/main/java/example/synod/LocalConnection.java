@@ -9,15 +9,20 @@ import java.sql.SQLException;
 import java.sql.SQLTimeoutException;
 import java.sql.Statement;
 import java.util.OptionalLong;
+import java.util.Set;
 
 /** Guards a connection that was borrowed outside a scope, and therefore commits on its own. */
 final class LocalConnection implements InvocationHandler {
     /** How long before a suspended scope's deadline a statement is cancelled, so that the cancel arrives in time. */
     private static final long CANCEL_MARGIN_MS = 2_000;
 
-    private final RegisteredPool pool;
+    final RegisteredPool pool;
     private final Connection connection;
     private boolean hasRejectedStatement;
+    /** Whether the application has turned autocommit off. If that is the pool's default, only a write counts. */
+    private boolean isExplicit;
+    /** The thread that has last used the open local transaction, or null if there is none. */
+    private volatile Thread transactionUser;
 
     private LocalConnection(RegisteredPool pool, Connection connection) {
         this.pool = pool;
@@ -40,6 +45,7 @@ final class LocalConnection implements InvocationHandler {
     public Object invoke(Object self, Method method, Object[] arguments) throws Throwable {
         if (method.getName().equals("equals")) return self == arguments[0];
         if (JdbcProxies.unwrapsTo(self, method, arguments)) return self;
+        followCall(method.getName(), arguments);
         if (method.getName().equals("close") && hasRejectedStatement && !connection.isClosed()) {
             destroy();
             return null;
@@ -47,12 +53,61 @@ final class LocalConnection implements InvocationHandler {
         // The driver's own interfaces can write too, as with COPY.
         if (method.getName().equals("unwrap")) rejectInScope();
         Object result = JdbcProxies.call(connection, method, arguments);
-        return JdbcProxies.wrapResult(result, method, self, (Connection) self, this::execute);
+        String sql = JdbcProxies.preparedSqlOf(method, arguments);
+        return JdbcProxies.wrapResult(result, method, sql, self, (Connection) self, this::execute);
     }
 
-    private Object execute(Object target, Method method, Object[] arguments) throws Throwable {
+    boolean hasTransactionOf(Thread thread) {
+        try {
+            return transactionUser == thread && !connection.isClosed();
+        } catch (SQLException broken) {
+            return false;
+        }
+    }
+
+    private void followCall(String name, Object[] arguments) {
+        switch (name) {
+            case "commit", "close", "abort" -> endTransaction();
+            case "rollback" -> {
+                if (arguments == null) endTransaction();
+            }
+            case "setAutoCommit" -> {
+                isExplicit = !(boolean) arguments[0];
+                if (isExplicit) useTransaction();
+                else endTransaction();
+            }
+            default -> {}
+        }
+    }
+
+    private void followStatement(String sql) throws SQLException {
+        if (sql != null && Sql.controlsTransaction(sql)) {
+            if (Sql.beginsTransaction(sql)) useTransaction();
+            else endTransaction();
+        } else if (transactionUser != null || isExplicit || (!connection.getAutoCommit() && Sql.mayWrite(sql))) {
+            useTransaction();
+        }
+    }
+
+    private void useTransaction() {
+        if (transactionUser == Thread.currentThread()) return;
+        transactionUser = Thread.currentThread();
+        Set<LocalConnection> used = ThreadState.get().localTransactions;
+        // Another thread may have ended these.
+        used.removeIf(other -> other.transactionUser != transactionUser);
+        used.add(this);
+    }
+
+    private void endTransaction() {
+        if (transactionUser == null) return;
+        transactionUser = null;
+        ThreadState.get().localTransactions.remove(this);
+    }
+
+    private Object execute(Object target, Method method, Object[] arguments, String sql) throws Throwable {
         if (method.getName().equals("close")) return JdbcProxies.call(target, method, arguments);
         rejectInScope();
+        followStatement(sql);
         OptionalLong remainingMs = ThreadState.get()
                 .suspendedHolders(pool)
                 .mapToLong(Scope::remainingMs)
@@ -95,5 +150,6 @@ final class LocalConnection implements InvocationHandler {
                     "a transaction or handler used a connection of " + pool + " that was borrowed outside it; "
                             + "enlist the pool in the work, or use Synod.outside for work that must commit alone");
         }
+        ThreadState.get().checkNoSubmitter(pool);
     }
 }

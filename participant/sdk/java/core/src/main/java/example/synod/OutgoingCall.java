@@ -21,6 +21,7 @@ public final class OutgoingCall {
         this.scope = scope;
         this.reply = reply;
         scope.ranStep = true;
+        scope.savepoints.onCall(id());
     }
 
     /** Returns the id for {@link Transaction#discard(String)}. */

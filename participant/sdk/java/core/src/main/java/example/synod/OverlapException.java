@@ -13,4 +13,9 @@ public final class OverlapException extends AbortedException {
         super(message, 500, REASON, null);
         if (replaced != null) addSuppressed(replaced);
     }
+
+    @Override
+    SynodException withMessage(String message) {
+        return new OverlapException(message, null);
+    }
 }

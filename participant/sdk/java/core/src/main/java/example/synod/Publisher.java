@@ -23,6 +23,16 @@ final class Publisher {
                     "uuuu-MM-dd HH:mm:ss.SSSSSS", Locale.ROOT)
             .withZone(ZoneOffset.UTC);
 
+    /**
+     * The placeholder for a text in base64. MySQL's drivers paste values into the SQL, and must escape them as the
+     * session's {@code sql_mode} requires, which can change without their knowledge. Base64 needs no escaping.
+     */
+    private static final String MYSQL_TEXT = "CONVERT(FROM_BASE64(?) USING utf8mb4)";
+
+    private static final String MYSQL_SINGLE_SQL =
+            "CALL synod_publish(%1$s, FROM_BASE64(?), %1$s, %1$s, ?)".formatted(MYSQL_TEXT);
+    private static final String MYSQL_ARRAY_SQL = "CALL synod_publish_many(%s)".formatted(MYSQL_TEXT);
+
     final Hints hints;
     private final JsonCodec json;
     private final String postgresSingleSql;
@@ -57,12 +67,8 @@ final class Publisher {
                 ? null
                 : connection.unwrap(EnlistedConnection.class).pool().database;
         boolean isPostgres = connection.getMetaData().getDatabaseProductName().equals("PostgreSQL");
-        if (events.size() == 1) {
-            executeSingle(
-                    connection, isPostgres ? postgresSingleSql : "CALL synod_publish(?, ?, ?, ?, ?)", events.get(0));
-        } else {
-            executeArray(connection, isPostgres ? postgresArraySql : "CALL synod_publish_many(?)", events);
-        }
+        if (events.size() == 1) executeSingle(connection, isPostgres, events.get(0));
+        else executeArray(connection, isPostgres, events);
         Hints destination = scope == null ? hints : scope.synod.publisher.hints;
         for (Event event : events) {
             if (event.deliverAt() == null) destination.add(database, event.topic());
@@ -76,24 +82,31 @@ final class Publisher {
         return new Message("test", id, event.topic(), key, bodyOf(event), headersOf(event), Instant.now(), 1);
     }
 
-    private void executeSingle(Connection connection, String sql, Event event) throws SQLException {
+    private void executeSingle(Connection connection, boolean isPostgres, Event event) throws SQLException {
+        String sql = isPostgres ? postgresSingleSql : MYSQL_SINGLE_SQL;
         try (PreparedStatement publish = connection.prepareStatement(sql)) {
-            publish.setString(1, event.topic());
-            publish.setBytes(2, bodyOf(event));
-            publish.setString(3, event.key());
-            publish.setString(4, Channel.JSON.encode(headersOf(event)));
+            publish.setString(1, toParameter(event.topic(), isPostgres));
+            if (isPostgres) publish.setBytes(2, bodyOf(event));
+            else publish.setString(2, Base64.getEncoder().encodeToString(bodyOf(event)));
+            publish.setString(3, toParameter(event.key(), isPostgres));
+            publish.setString(4, toParameter(Channel.JSON.encode(headersOf(event)), isPostgres));
             publish.setString(5, event.deliverAt() == null ? null : UTC_TIME.format(event.deliverAt()));
             publish.execute();
         }
     }
 
-    private void executeArray(Connection connection, String sql, List<Event> events) throws SQLException {
+    private void executeArray(Connection connection, boolean isPostgres, List<Event> events) throws SQLException {
+        String sql = isPostgres ? postgresArraySql : MYSQL_ARRAY_SQL;
         String array =
                 Channel.JSON.encode(events.stream().map(this::toArrayElement).toList());
         try (PreparedStatement publish = connection.prepareStatement(sql)) {
-            publish.setString(1, array);
+            publish.setString(1, toParameter(array, isPostgres));
             publish.execute();
         }
+    }
+
+    private static String toParameter(String text, boolean isPostgres) {
+        return isPostgres || text == null ? text : Base64.getEncoder().encodeToString(text.getBytes(UTF_8));
     }
 
     private Map<String, Object> toArrayElement(Event event) {

@@ -116,6 +116,7 @@ public final class RegisteredPool implements DataSource, Closeable {
     public Connection getConnection() throws SQLException {
         if (isMock) return original.getConnection();
         Scope scope = ThreadState.get().scopeOf(this);
+        if (scope == null) ThreadState.get().checkNoSubmitter(this);
         if (scope == null || scope.isInCommitCallbacks()) return LocalConnection.guard(this, borrowAlone());
         TransactionFramework framework = scope.synod.framework;
         if (!framework.enlistsAutomatically()) {

@@ -12,4 +12,9 @@ public class RetryableException extends AbortedException {
     RetryableException(String message, String reason, Throwable cause) {
         super(message, 503, reason, cause);
     }
+
+    @Override
+    SynodException withMessage(String message) {
+        return new RetryableException(message, reason(), null);
+    }
 }

@@ -52,6 +52,8 @@ public final class Scope {
     /** The id of each failed call, by its exception. */
     final Map<Throwable, String> failedCalls = Collections.synchronizedMap(new IdentityHashMap<>());
 
+    final Savepoints savepoints = new Savepoints(this);
+
     /** Only an initiator and a callee have one. */
     volatile String gtid;
     /** Null unless this is an attempt of an initiator. */
@@ -93,8 +95,8 @@ public final class Scope {
     private final Kind kind;
     private final Thread owner = Thread.currentThread();
     private final ScopeListener.Completion completion;
-    /** Resumes a test's transaction that the test mode has set aside. */
-    private final Runnable resumeTest;
+    /** Restores the thread's submitter, and resumes a test's transaction that the test mode has set aside. */
+    private final Runnable resumeThread;
 
     private final List<Consumer<Outcome>> hooks = new ArrayList<>();
     /** A callee's hooks that need the outcome. */
@@ -127,12 +129,19 @@ public final class Scope {
         this.kind = kind;
         this.traceHeaders = traceHeaders;
         StandIn standIn = StandIn.current();
-        this.resumeTest = standIn == null ? () -> {} : standIn.beforeScope();
+        Runnable resumeTest = standIn == null ? () -> {} : standIn.beforeScope();
+        // A task that begins a scope of its own is independent of its submitter.
+        Runnable restoreSubmitter = ThreadState.get().replaceSubmitter(null);
+        this.resumeThread = () -> {
+            restoreSubmitter.run();
+            resumeTest.run();
+        };
         try {
             synod.framework.beforeScope();
+            ThreadState.get().checkNoLocalTransaction();
             this.completion = synod.listener.beforeScope(kind, name, traceHeaders);
         } catch (RuntimeException | Error error) {
-            resumeTest.run();
+            resumeThread.run();
             throw error;
         }
     }
@@ -145,7 +154,7 @@ public final class Scope {
     }
 
     /**
-     * Takes this thread out of its scope, until the result is run. The framework's own state stays bound; applications
+     * Takes this thread out of its scope and its local transactions, until the result is run. The framework's own state stays bound; applications
      * use {@link Synod#outside}.
      */
     public static Runnable suspend() {
@@ -169,11 +178,12 @@ public final class Scope {
 
     /**
      * Like {@link #afterCompletion}, except in a callee. There the hook waits for the outcome on another thread, gets
-     * {@link Outcome#UNKNOWN} only if that wait expires, and its exception is logged.
+     * {@link Outcome#UNKNOWN} only if that wait expires, and its exception is logged. After a rollback to a savepoint
+     * that precedes it, the hook gets {@link Outcome#ABORTED}.
      */
     public void afterOutcome(Consumer<Outcome> hook) {
-        if (kind == Kind.CALLEE) waitingHooks.add(hook);
-        else hooks.add(hook);
+        if (kind == Kind.CALLEE) waitingHooks.add(savepoints.follow(hook));
+        else hooks.add(savepoints.follow(hook));
     }
 
     /** Logs the exception of a hook that has no caller to receive it, and counts it in the agent's metrics. */
@@ -249,7 +259,7 @@ public final class Scope {
             enter(opening.channel(), opening.reply());
             return opening.reply();
         } catch (RuntimeException error) {
-            resumeTest.run();
+            resumeThread.run();
             completion.afterScope(null, Outcome.ABORTED, error);
             throw error;
         }
@@ -488,7 +498,7 @@ public final class Scope {
         tasks.add(() -> synod.framework.afterScope(error != null));
         hooks.forEach(hook -> tasks.add(() -> hook.accept(outcome)));
         tasks.add(this::dispatchWaitingHooks);
-        tasks.add(resumeTest);
+        tasks.add(resumeThread);
         Throwable thrown = error;
         for (Runnable task : tasks) {
             try {
@@ -550,6 +560,7 @@ public final class Scope {
             throw reject("the work began a local transaction with setAutoCommit(false), and left it open; "
                     + "remove the local transaction, since Synod commits when the work returns");
         }
+        if (!isReadOnly) synod.framework.beforePrepare(this);
         if (recorder != null && !recorder.isMock) branchOf(recorder).enlist(Branch.DEFAULT_ISOLATION);
         if (output != null) branchOf(recorder).replaceEndScript(request(new Request("output").with("output", output)));
         checkOpen();
@@ -599,6 +610,7 @@ public final class Scope {
         return new Request("end")
                 .with("branches", enlistments.report())
                 .with("error", enlistFailure != null ? enlistFailure : Channel.describe(failure))
+                .with("undone", gtid == null ? null : savepoints.report())
                 .with("hooks", holdsHookSlot && failure == null ? true : null);
     }
 

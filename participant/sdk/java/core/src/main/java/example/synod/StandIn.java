@@ -66,6 +66,9 @@ public abstract class StandIn {
     /** Runs before a scope opens, and may set the test's transaction aside. The result runs after the scope's hooks. */
     protected abstract Runnable beforeScope();
 
+    /** Returns whether this thread's connections of the pool are part of a test's transaction. */
+    protected abstract boolean isRedirected(RegisteredPool pool);
+
     /** Returns a connection for work outside a scope. */
     protected abstract Connection getConnection(RegisteredPool pool, DataSource original) throws SQLException;
 

@@ -203,10 +203,29 @@ public final class Synod implements AutoCloseable {
     }
 
     /**
+     * Guards a task that the calling code is about to submit to an executor. If this thread has a transaction or handler,
+     * the task cannot use a registered pool, except in {@link #outside} or in a transaction of its own. An attempt fails
+     * the task, and also the transaction if that is still open. The starter does this for Spring's executors.
+     */
+    public static Runnable guardTask(Runnable task) {
+        Scope current = Scope.current();
+        Scope submitter = current != null ? current : ThreadState.get().submitter;
+        if (submitter == null) return task;
+        return () -> {
+            Runnable restore = ThreadState.get().replaceSubmitter(submitter);
+            try {
+                task.run();
+            } finally {
+                restore.run();
+            }
+        };
+    }
+
+    /**
      * Makes this thread part of a caller's transaction; see {@link IncomingCall}. Do not expose such a route to the
      * public: the transaction context is not authenticated.
      *
-     * @param route the route's pattern, without a query string
+     * @param route the route's pattern or its handler's name, and never the request's own path, since timelines show it
      * @param mode unless it is {@link JoinMode#REQUIRED}, a request without a context begins its own transaction
      * @param header returns a header of the request, or null
      * @throws AbortedException with the status 400 if the context is invalid, or is required and missing
@@ -220,7 +239,11 @@ public final class Synod implements AutoCloseable {
         String name = method + " " + route;
         if (mode != JoinMode.REQUIRED && header.apply(Transaction.CONTEXT_HEADER) == null) {
             Scope scope = new Scope(this, Scope.Kind.INITIATOR, route, headers);
-            new Initiator(this, TransactionOptions.DEFAULTS.withName(name)).begin(scope, mode);
+            try {
+                new Initiator(this, TransactionOptions.DEFAULTS.withName(name)).begin(scope, mode);
+            } catch (SynodException error) {
+                throw error.conceal();
+            }
             return new IncomingCall(scope);
         }
 
@@ -319,6 +342,7 @@ public final class Synod implements AutoCloseable {
                         .with("input", stored));
                 var context = new Step.Context(
                         intent.get("id").asString(), intent.get("key").asString());
+                scope.savepoints.onTry(context.id());
                 O output = outside(() -> step.onTry(context, decoded));
                 scope.request(new Request("tried").with("id", context.id()).with("output", encode(output, outputType)));
                 return output;

@@ -1,6 +1,9 @@
 package example.synod;
 
+import java.lang.System.Logger.Level;
+import java.util.HexFormat;
 import java.util.Objects;
+import java.util.concurrent.ThreadLocalRandom;
 import java.util.stream.Stream;
 
 /** The base of Synod's errors. Only an {@link AbortedException} means that the transaction has no effect. */
@@ -24,6 +27,22 @@ public abstract class SynodException extends RuntimeException {
     public static int statusOf(Throwable error) {
         return within(error).findFirst().map(SynodException::status).orElse(500);
     }
+
+    /**
+     * Returns what to report to a request that has carried no transaction, and so may come from anybody. The result has
+     * the same status, and only a reference as its message. This error is logged with that reference.
+     */
+    public SynodException conceal() {
+        String message = "the request failed; reference "
+                + HexFormat.of().toHexDigits(ThreadLocalRandom.current().nextLong());
+        Synod.LOG.log(Level.ERROR, message, this);
+        SynodException concealed = withMessage(message);
+        concealed.status = status;
+        return concealed;
+    }
+
+    /** Returns an error of the same kind, which has no cause. */
+    abstract SynodException withMessage(String message);
 
     /** Changes the statuses within an error that follows a step, so that no proxy runs the step again. */
     static void afterStep(Throwable error) {

@@ -3,7 +3,9 @@ package example.synod;
 import java.util.ArrayDeque;
 import java.util.Deque;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.Map;
+import java.util.Set;
 import java.util.stream.Stream;
 
 /** The scopes of one thread. Other threads never inherit them. */
@@ -14,6 +16,11 @@ final class ThreadState {
     Scope current;
     /** The scopes that wait for the thread's present work, innermost first. */
     final Deque<Scope> suspended = new ArrayDeque<>();
+
+    /** The scope that has submitted the thread's present task, or null. The task is no part of it. */
+    Scope submitter;
+    /** The connections on which the thread's present work has begun a local transaction. */
+    Set<LocalConnection> localTransactions = new HashSet<>();
 
     private Map<RegisteredPool, Scope> pins = Map.of();
     /** The framework's check reads the current scope itself. */
@@ -46,12 +53,48 @@ final class ThreadState {
         return suspended.stream().filter(scope -> scope.holdsConnection(pool));
     }
 
-    /** Leaves the current scope until the result is run. */
+    /** Leaves the current scope, the submitter and the local transactions, until the result is run. */
     Runnable suspend() {
-        if (current == null) return () -> {};
-        suspended.push(current);
+        Scope scope = current;
+        Set<LocalConnection> enclosing = localTransactions;
+        Runnable restoreSubmitter = replaceSubmitter(null);
+        localTransactions = new HashSet<>();
+        if (scope != null) suspended.push(scope);
         current = null;
-        return () -> current = suspended.pop();
+        return () -> {
+            if (scope != null) current = suspended.pop();
+            localTransactions = enclosing;
+            restoreSubmitter.run();
+        };
+    }
+
+    /** Sets the submitter until the result is run. */
+    Runnable replaceSubmitter(Scope replacement) {
+        Scope previous = submitter;
+        submitter = replacement;
+        return () -> submitter = previous;
+    }
+
+    /** Throws, and fails the submitter, if the thread runs a task that a scope has submitted. */
+    void checkNoSubmitter(RegisteredPool pool) {
+        if (submitter == null) return;
+        throw submitter.reject(
+                "a transaction or handler submitted a task that uses " + pool + " on another thread, "
+                        + "where it would commit on its own; run the work on the transaction's thread or in an after-commit "
+                        + "hook, or use Synod.outside in the task to let it commit alone"
+                        + "; see https://synod.example/blob/main/coordinator/docs/develop/java/mistakes.md#working-on-another-thread");
+    }
+
+    /** Throws if the thread's present work is inside a local transaction, whose rollback could not undo a scope. */
+    void checkNoLocalTransaction() {
+        localTransactions.removeIf(connection -> !connection.hasTransactionOf(Thread.currentThread()));
+        StandIn standIn = StandIn.current();
+        for (LocalConnection connection : localTransactions) {
+            if (standIn != null && standIn.isRedirected(connection.pool)) continue;
+            throw new UsageException("a global transaction cannot begin inside a local one, which this thread has on "
+                    + connection.pool + "; commit that first, or move its work into the global transaction"
+                    + "; see https://synod.example/blob/main/coordinator/docs/develop/java/jdbc.md#nesting");
+        }
     }
 
     Runnable pin(RegisteredPool pool) {

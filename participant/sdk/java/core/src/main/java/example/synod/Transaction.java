@@ -91,7 +91,8 @@ public final class Transaction {
     }
 
     /**
-     * Runs a hook at most once, outside the transaction, if this service's work commits. It is lost if the process dies.
+     * Runs a hook at most once, outside the transaction, if this service's work commits. It is lost if the process dies,
+     * and dropped if a savepoint that precedes it is rolled back.
      *
      * <p>An initiator runs it before the transaction returns. A callee responds first, runs it on another thread, and
      * logs its exception.
@@ -103,9 +104,15 @@ public final class Transaction {
         });
     }
 
-    /** Waits for a lock, and returns its fencing token. The transaction commits only while its initiator holds it. */
+    /**
+     * Waits for a lock, and returns its fencing token. The transaction commits only while its initiator holds it.
+     *
+     * <p>Take it before the first statement. Above {@code READ COMMITTED}, it fails once a branch may have a snapshot,
+     * which would hide the previous holder's writes.
+     */
     public long lock(String name) {
-        return scope.request(new Request("lock").with("name", name))
+        return scope.enlistments
+                .sendLock(new Request("lock").with("name", name))
                 .get("token")
                 .asLong();
     }

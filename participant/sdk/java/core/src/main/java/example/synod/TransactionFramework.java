@@ -1,5 +1,7 @@
 package example.synod;
 
+import java.util.function.BooleanSupplier;
+
 /**
  * The interface for a database library that binds connections and local transactions to the thread, as Spring does.
  * Each method runs on the scope's thread. The defaults describe plain JDBC.
@@ -43,6 +45,21 @@ public interface TransactionFramework {
      * the scope.
      */
     default void afterWork(Scope scope) {}
+
+    /**
+     * Runs before each statement on an enlisted connection. It may {@linkplain Scope#reject reject} the statement.
+     *
+     * @param mayWrite examines the statement's SQL
+     */
+    default void beforeStatement(Scope scope, BooleanSupplier mayWrite) {}
+
+    /** Runs when the work sets a savepoint. The result runs after each rollback to it, and drops the hooks since. */
+    default Runnable onSavepoint() {
+        return () -> {};
+    }
+
+    /** Runs before a scope that may write commits or votes. It throws if the library has changes that would be lost. */
+    default void beforePrepare(Scope scope) {}
 
     /** Runs after a scope has ended, and before its hooks. */
     default void afterScope(boolean hasFailed) {}

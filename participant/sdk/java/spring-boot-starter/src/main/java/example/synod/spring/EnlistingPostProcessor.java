@@ -9,6 +9,7 @@ import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.aop.support.AbstractPointcutAdvisor;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.beans.factory.support.DefaultListableBeanFactory;
 import org.springframework.cache.interceptor.CacheInterceptor;
 import org.springframework.core.Ordered;
 import org.springframework.jdbc.datasource.DataSourceTransactionManager;
@@ -16,7 +17,7 @@ import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.interceptor.TransactionAspectSupport;
 import org.springframework.util.ClassUtils;
 
-/** Registers the data sources, and adapts Spring's transaction managers, rollback rules and cache annotations. */
+/** Registers the data sources, and adapts Spring's transaction managers, executors, rollback rules and cache annotations. */
 final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
     private static final boolean HAS_POOL_METADATA = ClassUtils.isPresent(
             "org.springframework.boot.jdbc.metadata.DataSourcePoolMetadataProvider",
@@ -27,16 +28,26 @@ final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
     volatile boolean hasCache;
 
     private final BeanFactory beans;
+    private final OriginalManagers originalManagers;
 
-    EnlistingPostProcessor(BeanFactory beans, DataSources dataSources) {
+    EnlistingPostProcessor(DefaultListableBeanFactory beans, DataSources dataSources) {
         this.beans = beans;
         this.dataSources = dataSources;
+        this.originalManagers = new OriginalManagers(beans);
+        originalManagers.install();
     }
 
     /** Runs before other decorators, so that it sees the pool itself. */
     @Override
     public int getOrder() {
         return HIGHEST_PRECEDENCE;
+    }
+
+    /** An executor reads its decorator when it is initialized. */
+    @Override
+    public Object postProcessBeforeInitialization(Object bean, String name) {
+        TaskGuards.install(bean);
+        return bean;
     }
 
     @Override
@@ -54,7 +65,7 @@ final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
         }
         if (bean instanceof TransactionAspectSupport aspect) RollbackRules.install(aspect);
         if (bean instanceof DataSourceTransactionManager manager) {
-            return intercept(manager, dataSources.registeredPools(manager.getDataSource(), name), () -> false);
+            return intercept(manager, name, dataSources.registeredPools(manager.getDataSource(), name), () -> false);
         }
         if (HibernateSupport.IS_PRESENT && HibernateSupport.manages(bean)) {
             return interceptJpa((PlatformTransactionManager) bean, name);
@@ -68,20 +79,22 @@ final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
 
     private Object interceptJpa(PlatformTransactionManager manager, String name) {
         List<RegisteredPool> pools = dataSources.registeredPools(HibernateSupport.dataSource(manager), name);
-        if (pools.isEmpty()) return intercept(manager, pools, () -> false);
+        if (pools.isEmpty()) return intercept(manager, name, pools, () -> false);
         HibernateSupport.checkVersion();
         EntityTracker.install(HibernateSupport.sessionFactory(manager));
         boolean isCached = HibernateSupport.hasCache(manager);
         hasCache |= isCached;
         // The application may add its listeners later.
-        return intercept(manager, pools, () -> isCached || HibernateSupport.hasPostCommitListeners(manager));
+        return intercept(manager, name, pools, () -> isCached || HibernateSupport.hasPostCommitListeners(manager));
     }
 
     private Object intercept(
-            PlatformTransactionManager manager, List<RegisteredPool> pools, BooleanSupplier actsOnCommit) {
+            PlatformTransactionManager manager, String name, List<RegisteredPool> pools, BooleanSupplier actsOnCommit) {
         // The manager's methods are final, so the proxy has only its interfaces.
         ProxyFactory proxy = new ProxyFactory(manager);
         proxy.addAdvice(new LocalTransactions(manager, pools, actsOnCommit));
-        return proxy.getProxy(getClass().getClassLoader());
+        Object intercepted = proxy.getProxy(getClass().getClassLoader());
+        originalManagers.add(name, manager, intercepted);
+        return intercepted;
     }
 }

@@ -50,6 +50,7 @@ final class EntityTracker implements PersistEventListener, MergeEventListener {
         registry.appendListeners(EventType.MERGE, tracker);
         registry.getEventListenerGroup(EventType.POST_LOAD).appendListener(tracker::onPostLoad);
         registry.getEventListenerGroup(EventType.PRE_UPDATE).appendListener(tracker::onPreUpdate);
+        UnsavedChanges.install(registry);
     }
 
     @Override
@@ -68,6 +69,7 @@ final class EntityTracker implements PersistEventListener, MergeEventListener {
         if (scope == null || event.getResult() == null || !Hibernate.isInitialized(event.getOriginal())) return;
         Object original = Hibernate.unproxy(event.getOriginal());
         Object managed = Hibernate.unproxy(event.getResult());
+        UnsavedChanges.onMerge(original);
         TrackedEntities tracked = trackedIn(scope);
         boolean updatesRow = tracked.loaded.contains(managed);
         boolean isFromThisAttempt = tracked.loaded.contains(original) || tracked.restorers.containsKey(original);

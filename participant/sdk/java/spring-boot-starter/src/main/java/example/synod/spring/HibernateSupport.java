@@ -36,6 +36,10 @@ final class HibernateSupport {
         return manager instanceof JpaTransactionManager;
     }
 
+    static boolean isManagerClass(Class<?> type) {
+        return JpaTransactionManager.class.isAssignableFrom(type);
+    }
+
     static DataSource dataSource(Object manager) {
         return ((JpaTransactionManager) manager).getDataSource();
     }

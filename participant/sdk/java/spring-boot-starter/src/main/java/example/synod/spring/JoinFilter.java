@@ -59,7 +59,7 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
                         method.getMethodAnnotation(SynodJoin.class).value());
             } else {
                 IncomingCall.checkUnmarkedRoute(
-                        request.getRequestURI(), request::getHeader, "add @SynodJoin to its controller's method");
+                        patternOf(request), request::getHeader, "add @SynodJoin to its controller's method");
             }
             return true;
         } catch (SynodException error) {
@@ -76,8 +76,12 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
             throw new UsageException("a request reached a route with @SynodJoin without passing synodJoinFilter; "
                     + "enable the servlet filters");
         }
-        String route = String.valueOf(request.getAttribute(HandlerMapping.BEST_MATCHING_PATTERN_ATTRIBUTE));
-        filtered.holdFor(synod.join(request.getMethod(), route, mode, request::getHeader));
+        filtered.holdFor(synod.join(request.getMethod(), patternOf(request), mode, request::getHeader));
+    }
+
+    /** The request's own path may hold personal data, and a caller's error would show it in timelines. */
+    private static String patternOf(HttpServletRequest request) {
+        return String.valueOf(request.getAttribute(HandlerMapping.BEST_MATCHING_PATTERN_ATTRIBUTE));
     }
 
     /**

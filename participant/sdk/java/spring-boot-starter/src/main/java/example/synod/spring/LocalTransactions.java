@@ -88,6 +88,12 @@ final class LocalTransactions implements MethodInterceptor {
         this.actsOnCommit = actsOnCommit;
     }
 
+    /** Returns whether the method that has opened this thread's scope has a local transaction. */
+    static boolean hasOutermost() {
+        Outermost outermost = OUTERMOST.get();
+        return outermost != null && outermost.scope == Scope.current() && outermost.status != null;
+    }
+
     static boolean suspends(TransactionDefinition definition) {
         return definition.getPropagationBehavior() == TransactionDefinition.PROPAGATION_REQUIRES_NEW
                 || definition.getPropagationBehavior() == TransactionDefinition.PROPAGATION_NOT_SUPPORTED;
@@ -155,8 +161,9 @@ final class LocalTransactions implements MethodInterceptor {
             if (suspends && scope != null) {
                 HibernateSupport.disconnect();
                 cleanup.push(HibernateSupport::disconnect);
-                cleanup.push(Scope.suspend());
             }
+            // Without a scope, this leaves the thread's local transactions, and the scope that has submitted its task.
+            if (suspends) cleanup.push(Scope.suspend());
             // This transaction may borrow its connection late, while another manager's has suspended the scope.
             boolean isOptional = definition.getPropagationBehavior() == TransactionDefinition.PROPAGATION_SUPPORTS;
             if (suspends || (scope != null && !isOptional)) pools.forEach(pool -> cleanup.push(pool.pin()));

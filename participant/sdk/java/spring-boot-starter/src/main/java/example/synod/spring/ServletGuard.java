@@ -34,7 +34,9 @@ final class ServletGuard extends OncePerRequestFilter {
             throws ServletException, IOException {
         try {
             IncomingCall.checkUnmarkedRoute(
-                    request.getRequestURI(), request::getHeader, "serve it from a controller with @SynodJoin");
+                    request.getHttpServletMapping().getPattern(),
+                    request::getHeader,
+                    "serve it from a controller with @SynodJoin");
         } catch (SynodException error) {
             sendProblem(response, error);
             return;

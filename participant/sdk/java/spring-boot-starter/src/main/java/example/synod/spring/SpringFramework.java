@@ -6,6 +6,7 @@ import example.synod.UsageException;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.function.BooleanSupplier;
 import java.util.regex.Pattern;
 import org.springframework.jdbc.datasource.ConnectionHolder;
 import org.springframework.transaction.support.TransactionSynchronization;
@@ -15,6 +16,8 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 final class SpringFramework implements TransactionFramework {
     private static final Pattern DATABASE_PACKAGES =
             Pattern.compile("org\\.(springframework\\.(jdbc|orm)|mybatis\\.spring)\\..*");
+
+    final Monitors monitors = new Monitors();
 
     /** Returns whether a resource or synchronization holds a database session or connection for Spring. */
     static boolean isInfrastructure(Object object) {
@@ -54,6 +57,22 @@ final class SpringFramework implements TransactionFramework {
                             + "; see https://synod.example/blob/main/coordinator/docs/develop/java/mistakes.md#beginning-inside-a-local-transaction");
         }
         HibernateSupport.disconnect();
+    }
+
+    @Override
+    public void beforeStatement(Scope scope, BooleanSupplier mayWrite) {
+        boolean mayHoldMonitor = scope.kind() == Scope.Kind.CALLEE && !monitors.isEmpty();
+        if (mayHoldMonitor && mayWrite.getAsBoolean()) monitors.checkNoneHeld(scope);
+    }
+
+    @Override
+    public Runnable onSavepoint() {
+        return new SavepointCallbacks();
+    }
+
+    @Override
+    public void beforePrepare(Scope scope) {
+        if (HibernateSupport.IS_PRESENT) UnsavedChanges.check(scope);
     }
 
     @Override

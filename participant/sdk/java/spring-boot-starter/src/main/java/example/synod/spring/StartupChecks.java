@@ -31,6 +31,9 @@ import org.springframework.util.ClassUtils;
 
 /** Rejects the beans and annotations that cannot be made safe. */
 record StartupChecks(ConfigurableListableBeanFactory beans) {
+    static final String MONITOR_REMEDY = "remove the modifier, and lock the row with SELECT ... FOR UPDATE"
+            + "; see https://synod.example/blob/main/coordinator/docs/develop/java/mistakes.md#protecting-a-row-with-synchronized";
+
     private static final List<Class<?>> ASYNCHRONOUS_RESULTS =
             List.of(Future.class, CompletionStage.class, Callable.class);
 
@@ -82,6 +85,10 @@ record StartupChecks(ConfigurableListableBeanFactory beans) {
         boolean initiates = AnnotatedElementUtils.hasAnnotation(method, SynodTransactional.class);
         if (!listens && !joins && !initiates) return;
         checkSynchronous(type, method, listens || joins);
+        reject(
+                Modifier.isSynchronized(method.getModifiers()),
+                "the synchronized " + method + ", which would unlock before its commit",
+                MONITOR_REMEDY);
         if (initiates) checkInitiator(bean, method);
         if (joins) checkCallee(type, method);
         if (listens) {

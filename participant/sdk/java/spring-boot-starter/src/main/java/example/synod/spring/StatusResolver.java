@@ -16,8 +16,8 @@ import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
 import org.springframework.web.servlet.mvc.support.DefaultHandlerExceptionResolver;
 
 /**
- * Gives Synod's errors their HTTP status, unless the application handles them. The body is the application's error
- * page, since the client may be the public.
+ * Gives Synod's errors their HTTP status, unless the application handles them. The body has only a reference to the
+ * log, since the client may be the public.
  */
 final class StatusResolver implements HandlerExceptionResolver, WebMvcConfigurer {
     private static final System.Logger LOG = System.getLogger("synod");
@@ -45,9 +45,9 @@ final class StatusResolver implements HandlerExceptionResolver, WebMvcConfigurer
         SynodException own = within(error, SynodException.class).findFirst().orElseGet(() -> attachedToConflict(error));
         if (own == null) return null;
 
-        if (own.status() >= 500) LOG.log(Level.ERROR, "the request for " + request.getRequestURI() + " failed", error);
         try {
-            response.sendError(own.status(), own.getMessage());
+            response.resetBuffer();
+            ServletGuard.sendProblem(response, own.conceal());
         } catch (IOException disconnected) {
             LOG.log(Level.DEBUG, "cannot send an error's status", disconnected);
         }

@@ -41,11 +41,14 @@ final class SynodLifecycle implements SmartInitializingSingleton, SmartLifecycle
     public void afterSingletonsInstantiated() {
         StartupChecks checks = new StartupChecks(beans);
         checks.checkBeans();
+        TaskGuards.installForAsyncMethods(beans);
+        Monitors monitors = ((SpringFramework) synod.framework()).monitors;
         for (String name : beans.getBeanNamesForType(Object.class)) {
             Class<?> type = AutoProxyUtils.determineTargetClass(beans, name);
             if (type == null || name.startsWith("scopedTarget.")) continue;
             for (Method method : methodsOf(type)) {
                 checks.checkMethod(name, type, method);
+                monitors.add(type, method);
                 SynodListener listener = AnnotatedElementUtils.findMergedAnnotation(method, SynodListener.class);
                 if (listener != null) subscribe(name, type, method, listener);
             }

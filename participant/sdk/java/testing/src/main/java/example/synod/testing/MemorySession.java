@@ -97,7 +97,7 @@ final class MemorySession implements StandIn.Session {
             case "tried" -> onTried(request);
             case "lock" -> onLock(request);
             case "output" -> onOutput(request);
-            case "end" -> onEnd(request.object("error"));
+            case "end" -> onEnd(request.object("error"), request.object("undone"));
             case "resolve" -> onResolve(request.text("gtid"));
             case "retry" -> onRetry(request);
             case "independent", "hook_failed" -> Map.of();
@@ -233,12 +233,20 @@ final class MemorySession implements StandIn.Session {
         return Map.of();
     }
 
-    private Map<String, Object> onEnd(Fields error) {
+    private Map<String, Object> onEnd(Fields error, Fields undone) {
         Map<String, Object> failure = failures.values().stream().findFirst().orElse(null);
         // The lost connection of a statement that has outlasted the deadline is no reason to retry.
         boolean hasExpired = gtid != null && System.nanoTime() - deadlineNs > 0;
         if (failure == null && error != null && hasExpired) failure = failure("the deadline has expired", 504);
         if (failure == null && error != null) failure = failureFor(error, "the work failed", 500);
+        // Only a real agent knows whether a call has written.
+        boolean isPartlyUndone =
+                undone != null && (undone.values.containsKey("steps") || undone.values.containsKey("databases"));
+        if (failure == null && isPartlyUndone) {
+            String message = "a savepoint was rolled back, but its step or its write to another database would commit; "
+                    + "move that out of the savepoint, or let the error abort the transaction";
+            failure = failure(message, 500);
+        }
         boolean commits = failure == null;
 
         if (gtid != null) memory.callerGtids.remove(gtid);

@@ -121,6 +121,15 @@ final class TestStandIn extends StandIn {
     }
 
     @Override
+    protected boolean isRedirected(RegisteredPool pool) {
+        try {
+            return Redirects.covers(pool);
+        } catch (SQLException closed) {
+            return false;
+        }
+    }
+
+    @Override
     protected Connection getConnection(RegisteredPool pool, DataSource original) throws SQLException {
         return Redirects.getConnection(pool, original);
     }
