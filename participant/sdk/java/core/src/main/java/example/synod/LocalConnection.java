@@ -8,6 +8,8 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.SQLTimeoutException;
 import java.sql.Statement;
+import java.util.ArrayList;
+import java.util.List;
 import java.util.OptionalLong;
 import java.util.Set;
 
@@ -16,11 +18,18 @@ final class LocalConnection implements InvocationHandler {
     /** How long before a suspended scope's deadline a statement is cancelled, so that the cancel arrives in time. */
     private static final long CANCEL_MARGIN_MS = 2_000;
 
+    /** Limits the memory for {@link #unexamined}. */
+    private static final int MAX_UNEXAMINED = 256;
+
     final RegisteredPool pool;
     private final Connection connection;
     private boolean hasRejectedStatement;
     /** Whether the application has turned autocommit off. If that is the pool's default, only a write counts. */
     private boolean isExplicit;
+    /** Whether the open transaction is known to be explicit, or to have written. */
+    private boolean isSignificant;
+    /** Its other statements. Examining SQL takes time, so that waits until a scope begins. */
+    private final List<String> unexamined = new ArrayList<>(0);
     /** The thread that has last used the open local transaction, or null if there is none. */
     private volatile Thread transactionUser;
 
@@ -57,6 +66,13 @@ final class LocalConnection implements InvocationHandler {
         return JdbcProxies.wrapResult(result, method, sql, self, (Connection) self, this::execute);
     }
 
+    /** Returns whether the open transaction is explicit, or has written. */
+    boolean isSignificant() {
+        isSignificant = isSignificant || unexamined.stream().anyMatch(Sql::mayWrite);
+        unexamined.clear();
+        return isSignificant;
+    }
+
     boolean hasTransactionOf(Thread thread) {
         try {
             return transactionUser == thread && !connection.isClosed();
@@ -73,7 +89,7 @@ final class LocalConnection implements InvocationHandler {
             }
             case "setAutoCommit" -> {
                 isExplicit = !(boolean) arguments[0];
-                if (isExplicit) useTransaction();
+                if (isExplicit) useTransaction(true);
                 else endTransaction();
             }
             default -> {}
@@ -82,14 +98,17 @@ final class LocalConnection implements InvocationHandler {
 
     private void followStatement(String sql) throws SQLException {
         if (sql != null && Sql.controlsTransaction(sql)) {
-            if (Sql.beginsTransaction(sql)) useTransaction();
+            if (Sql.beginsTransaction(sql)) useTransaction(true);
             else endTransaction();
-        } else if (transactionUser != null || isExplicit || (!connection.getAutoCommit() && Sql.mayWrite(sql))) {
-            useTransaction();
+        } else if (transactionUser != null || isExplicit || !connection.getAutoCommit()) {
+            useTransaction(isExplicit);
+            if (unexamined.size() == MAX_UNEXAMINED) isSignificant();
+            if (!isSignificant) unexamined.add(sql);
         }
     }
 
-    private void useTransaction() {
+    private void useTransaction(boolean hasExplicitBegin) {
+        isSignificant |= hasExplicitBegin;
         if (transactionUser == Thread.currentThread()) return;
         transactionUser = Thread.currentThread();
         Set<LocalConnection> used = ThreadState.get().localTransactions;
@@ -101,6 +120,8 @@ final class LocalConnection implements InvocationHandler {
     private void endTransaction() {
         if (transactionUser == null) return;
         transactionUser = null;
+        isSignificant = false;
+        unexamined.clear();
         ThreadState.get().localTransactions.remove(this);
     }
 

@@ -90,7 +90,8 @@ final class ThreadState {
         localTransactions.removeIf(connection -> !connection.hasTransactionOf(Thread.currentThread()));
         StandIn standIn = StandIn.current();
         for (LocalConnection connection : localTransactions) {
-            if (standIn != null && standIn.isRedirected(connection.pool)) continue;
+            boolean belongsToTest = standIn != null && standIn.isRedirected(connection.pool);
+            if (belongsToTest || !connection.isSignificant()) continue;
             throw new UsageException("a global transaction cannot begin inside a local one, which this thread has on "
                     + connection.pool + "; commit that first, or move its work into the global transaction"
                     + "; see https://synod.example/blob/main/coordinator/docs/develop/java/jdbc.md#nesting");
