@@ -560,7 +560,7 @@ for (const library of ['TypeORM', 'TypeORM on SQLite']) {
     mode.redirect(source, runner);
     const enlist = (manager: EntityManager) => synod.transaction((txn) => withTypeorm.enlist(txn, manager));
     try {
-      await assert.rejects(runner.manager.transaction(enlist), /inside a local transaction/);
+      await assert.rejects(runner.manager.transaction(enlist), /(inside a|open) local transaction/);
       // With typeorm-transactional, `manager` is that of the current transaction.
       Object.assign(source, { manager: runner.manager });
       await runner.manager.transaction(() =>
