@@ -23,7 +23,7 @@ func TestUnenlistedStatementFailsItsScope(t *testing.T) {
 		prepared := internal.Must(f.pool.Prepare(insertSQL("prepared")))
 		conn := internal.Must(f.pool.Conn(f.Context()))
 		defer conn.Close()
-		earlier := internal.Must(f.pool.Begin())
+		earlier := internal.Must(f.pool.BeginTx(synod.Outside(f.Context()), nil))
 		event := synod.Event{Topic: "events"}
 		for _, statement := range []func(context.Context) error{
 			func(ctx context.Context) error { return insert(ctx, f.pool, "pool") },
@@ -124,7 +124,9 @@ func TestHandleWorksOnlyInItsOwnScope(t *testing.T) {
 			return insert(synod.Outside(ctx), db, "outside")
 		}), "use the pool itself")
 		f.expectMisuse(f.transact(func(_ context.Context, db *sql.DB) error {
-			return f.run(func(other context.Context) error { return insert(other, db, "other") })
+			return inGoroutine(func() error {
+				return f.run(func(other context.Context) error { return insert(other, db, "other") })
+			})
 		}), "another scope")
 		f.expectRows()
 	})

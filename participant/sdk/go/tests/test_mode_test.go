@@ -189,7 +189,10 @@ func TestApplicationsOwnTransactionCannotBeEnlisted(t *testing.T) {
 			// The type of an *sql.Tx does not fit Enlist.
 			switch tx := tx.(type) {
 			case pgxHandle:
-				w.expectMisuse(w.run(func(ctx context.Context) error { return errorOf(synodpgx.Enlist(ctx, tx.db)) }), "not registered")
+				// No scope could begin in the goroutine of this transaction.
+				w.expectMisuse(inGoroutine(func() error {
+					return w.run(func(ctx context.Context) error { return errorOf(synodpgx.Enlist(ctx, tx.db)) })
+				}), "not registered")
 			case gormHandle:
 				w.expectMisuse(w.run(func(ctx context.Context) error { return errorOf(synodgorm.Enlist(ctx, tx.db)) }), "local transaction")
 			}
