@@ -51,8 +51,6 @@ type Error struct {
 	cause error
 	// No reply arrived, so the agent may or may not have processed the request.
 	isLost bool
-	// Only a request that carries a transaction gets this error.
-	isForCaller bool
 }
 
 func (e *Error) Error() string {

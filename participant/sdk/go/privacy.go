@@ -8,6 +8,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"log/slog"
+	"net/http"
 	"net/url"
 	"reflect"
 	"regexp"
@@ -19,10 +20,11 @@ import (
 var latestLogger atomic.Pointer[slog.Logger]
 
 // PublicMessage returns the text with which to report an error to a request that carries no transaction, whose client may be
-// a stranger. That is only a reference, which it logs together with the error. The error of [NotJoined] keeps its message.
+// a stranger. That is only a reference, which it logs together with the error. An error with the status 400 describes
+// only the request itself, such as a missing header, and keeps its message.
 func PublicMessage(err error) string {
 	var own *Error
-	if errors.As(err, &own) && own.isForCaller {
+	if errors.As(err, &own) && own.Status == http.StatusBadRequest {
 		return own.Message
 	}
 	var random [8]byte

@@ -149,6 +149,5 @@ func NotJoined(route, remedy string) error {
 		", or make the call outside the transaction" +
 		"; see https://synod.example/blob/main/coordinator/docs/develop/go/mistakes.md#not-listing-a-route")
 	err.Status = http.StatusBadRequest
-	err.isForCaller = true
 	return err
 }

@@ -142,4 +142,12 @@ pub(crate) async fn check_public_errors(world: &World) {
     let (_, rest) = body.split_once("the request failed; reference ").expect(&body);
     let reference_length = rest.chars().take_while(char::is_ascii_hexdigit).count();
     assert!(reference_length == 16 && !body.contains("vote"), "{body}");
+
+    let request = world.http.post(format!("{}/join", world.url(1)));
+    let response = request.json(&json!({ "ops": [] })).send().await.unwrap();
+    let body = response.text().await.unwrap();
+    assert!(
+        body.contains("transaction"),
+        "a missing header is not explained: {body}"
+    );
 }

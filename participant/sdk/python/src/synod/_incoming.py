@@ -81,11 +81,12 @@ class Verdict:
     def problem(self) -> tuple[HTTPStatus, list[tuple[str, str]], bytes]:
         """Return the status, headers and body of the error. Call this once.
 
-        A transaction's caller gets a problem detail (RFC 9457). Other clients get only a reference to the log.
+        A transaction's caller gets a problem detail (RFC 9457). Other clients get only a reference to the log,
+        unless the status is 400: that error describes only their own request, such as a missing header.
         """
         status = HTTPStatus(self.error.status if self.error else 500)
         detail = str(self.error or "the view raised an exception")
-        if self.is_for_transaction:
+        if self.is_for_transaction or status == HTTPStatus.BAD_REQUEST:
             content_type = "application/problem+json"
             body = json.dumps({"title": status.phrase, "status": status, "detail": detail}).encode()
         else:
@@ -180,7 +181,7 @@ class IncomingRequest:
         )
         error.status = 400
         logger.debug("rejecting %s %s: %s", self._method, self._path, error)
-        return Verdict([], error, is_for_transaction=True)
+        return Verdict([], error)
 
     def after_response(self, work: Hook) -> Hook:
         """Make work that the framework would run after the response depend on the commit. Call this before `finish`.
