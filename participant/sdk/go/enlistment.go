@@ -63,8 +63,8 @@ var errEarlyUnlock = misuse("the work released an advisory lock before its write
 // runStatement sends one of the application's statements with execute. The caller has the connection.
 func (e *enlistment) runStatement(ctx context.Context, query string, execute func(context.Context) error) error {
 	s := e.scope
-	command, savepointName := parseSavepoint(query)
-	if command == "" {
+	commands, hasOthers := parseSavepoints(query)
+	if hasOthers {
 		if err := e.recordStatement(query); err != nil {
 			return s.fail(err)
 		}
@@ -73,10 +73,14 @@ func (e *enlistment) runStatement(ctx context.Context, query string, execute fun
 	e.lastError = err
 	if err != nil {
 		s.statementError.Store(&err)
-	} else if command != "" {
-		return s.fail(s.savepoints.onSQL(e, command, savepointName))
+		return err
 	}
-	return err
+	for _, command := range commands {
+		if err := s.savepoints.onSQL(e, command.keyword, command.name); err != nil {
+			return s.fail(err)
+		}
+	}
+	return nil
 }
 
 func (e *enlistment) recordStatement(query string) error {

@@ -15,9 +15,14 @@ var (
 	fromClause      = regexp.MustCompile(`\bFROM\b`)
 	// A query that does nothing but call a function is how PostgreSQL's applications run their routines.
 	functionCall    = regexp.MustCompile(`^\s*SELECT\s+(\*\s+FROM\s+)?([\w."]+)\(`)
-	readingFunction = regexp.MustCompile(`^((PG_|CURRENT_|TXID_|JSON|TO_|GEN_RANDOM|UUID)\S*|CAST|CLOCK_TIMESTAMP|COALESCE|` +
-		`CONCAT|CONNECTION_ID|COUNT|CURRVAL|DATABASE|EXISTS|FOUND_ROWS|GENERATE_SERIES|GET_LOCK|LAST_INSERT_ID|LASTVAL|LOWER|` +
-		`NEXTVAL|NOW|RAND|RANDOM|RELEASE_LOCK|ROW_COUNT|SET_CONFIG|SLEEP|UNNEST|UPPER|VERSION)$`)
+	readingFunction = regexp.MustCompile(`^((PG_|CURRENT_|TXID_|JSON|TO_|GEN_RANDOM|UUID|REGEXP_|ST_|UTC_)\S*` +
+		`|ABS|AGE|ARRAY|ARRAY_LENGTH|ARRAY_TO_STRING|CAST|CEIL|CHAR_LENGTH|CLOCK_TIMESTAMP|COALESCE|CONCAT|CONCAT_WS` +
+		`|CONNECTION_ID|CONVERT|CONVERT_TZ|COUNT|CURDATE|CURRVAL|CURTIME|DATABASE|DATE|DATE_ADD|DATE_FORMAT|DATE_PART` +
+		`|DATE_SUB|DATE_TRUNC|DATEDIFF|DECODE|ENCODE|EXISTS|EXTRACT|FLOOR|FORMAT|FOUND_ROWS|FROM_UNIXTIME|GENERATE_SERIES` +
+		`|GET_LOCK|GREATEST|HASHTEXT|HEX|IF|IFNULL|LAST_INSERT_ID|LASTVAL|LEAST|LEFT|LENGTH|LOWER|MAKE_DATE|MAKE_INTERVAL` +
+		`|MAKE_TIMESTAMP|MD5|MOD|NEXTVAL|NOW|NULLIF|POWER|RAND|RANDOM|RELEASE_LOCK|REPLACE|RIGHT|ROUND|ROW_COUNT` +
+		`|SET_CONFIG|SHA2|SHA256|SLEEP|SPLIT_PART|SQRT|STATEMENT_TIMESTAMP|STRING_TO_ARRAY|SUBSTR|SUBSTRING|SYSDATE` +
+		`|TIMESTAMPDIFF|TIMEZONE|TRANSACTION_TIMESTAMP|TRIM|TRUNC|UNIX_TIMESTAMP|UNNEST|UPPER|VERSION)$`)
 
 	savepointStatement = regexp.MustCompile(
 		"(?i)^\\s*(savepoint|release|rollback)\\s+((work|transaction|to|savepoint)\\s+)*[\"`]?([^\\s\"`;]+)[\"`]?[\\s;]*$")
@@ -31,7 +36,7 @@ func mayWrite(query string) bool {
 	if query == "" || writingStart.MatchString(query) {
 		return true
 	}
-	for _, statement := range strings.Split(strings.ToUpper(commentOrString.ReplaceAllString(query, " ")), ";") {
+	for _, statement := range splitStatements(query) {
 		if !readingStart.MatchString(statement) || writingClause.MatchString(statement) || callsRoutine(statement) {
 			return true
 		}
@@ -48,11 +53,31 @@ func callsRoutine(statement string) bool {
 	return isTableFunction || !fromClause.MatchString(statement)
 }
 
-// parseSavepoint returns "savepoint", "release" or "rollback", and the savepoint's name. Both are empty for other SQL.
-func parseSavepoint(query string) (command, name string) {
-	match := savepointStatement.FindStringSubmatch(query)
-	if match == nil {
-		return "", ""
+// A savepointCommand is a statement that creates, releases or rolls back a savepoint.
+type savepointCommand struct {
+	// "savepoint", "release" or "rollback".
+	keyword string
+	name    string
+}
+
+// parseSavepoints returns the savepoint commands of a string in order, and whether it has any other statement.
+func parseSavepoints(query string) (commands []savepointCommand, hasOthers bool) {
+	// This spares most statements the much slower regular expressions.
+	upper := strings.ToUpper(query)
+	if !strings.Contains(upper, "SAVEPOINT") && !strings.Contains(upper, "RELEASE") && !strings.Contains(upper, "ROLLBACK") {
+		return nil, true
 	}
-	return strings.ToLower(match[1]), strings.ToLower(match[4])
+	for _, statement := range splitStatements(query) {
+		if match := savepointStatement.FindStringSubmatch(statement); match != nil {
+			commands = append(commands, savepointCommand{keyword: strings.ToLower(match[1]), name: strings.ToLower(match[4])})
+		} else if strings.TrimSpace(statement) != "" {
+			hasOthers = true
+		}
+	}
+	return commands, hasOthers
+}
+
+// splitStatements returns the statements of a string in upper case, without their comments and string literals.
+func splitStatements(query string) []string {
+	return strings.Split(strings.ToUpper(commentOrString.ReplaceAllString(query, " ")), ";")
 }

@@ -198,8 +198,9 @@ async fn slow_request_is_explained_until_the_leader_changes() {
         "{listed}"
     );
     let printed = text(&cluster, &["txn", "get", &gtids[0]]).await;
+    // The log has only the kind of the abort (T31).
     assert!(
-        printed.contains("connection refused") && printed.contains(reason),
+        printed.contains("\ncause: requested\n") && printed.contains(reason),
         "{printed}"
     );
 }

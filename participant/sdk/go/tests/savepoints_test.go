@@ -160,6 +160,17 @@ func TestRollbackReportsTheWritesThatAnotherDatabaseKeeps(t *testing.T) {
 	expectUndone(insertSQL("kept"), false, `{"databases":["mysql"]}`)
 	expectUndone(insertSQL("undone"), true, "null")
 	expectUndone("SELECT count(*) FROM log", false, "null")
+	expectUndone("SELECT md5('a')", false, "null")
+}
+
+func TestSavepointIsFoundAmongOtherStatementsAndComments(t *testing.T) {
+	f, other := newRecordingFixture(t, "pgx"), newFixture(t, "mysql")
+	err := f.transact(func(ctx context.Context, db *sql.DB) error {
+		internal.Must(db.ExecContext(ctx, "-- name: Begin :exec\nSAVEPOINT a"))
+		internal.Must(internal.Must(synodsql.Enlist(ctx, other.pool)).ExecContext(ctx, insertSQL("kept")))
+		return errorOf(db.ExecContext(ctx, "ROLLBACK TO SAVEPOINT a; RELEASE SAVEPOINT a"))
+	})
+	f.expectError(err, synod.ErrAborted, "savepoint")
 }
 
 func TestLockReportsWhetherABranchHasStatements(t *testing.T) {

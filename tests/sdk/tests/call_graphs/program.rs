@@ -122,13 +122,29 @@ impl Handler {
                 handler: self,
                 position: position(0),
                 discard_depth,
+                service: Some(self.service),
                 written: BTreeSet::new(),
             });
             if let Action::Write(row) = work {
                 own.written.insert(*row);
             }
         }
-        all.extend(own.filter(|_| self.mode != Mode::StaleReads));
+        // A lookup without a statement may have answered from a cache, and each process has attached all databases.
+        let assumed_read = (self.mode == Mode::ReadOnly).then(|| PlannedBranch {
+            handler: self,
+            position: [
+                path,
+                &[Position {
+                    action: self.actions.len(),
+                    call: 0,
+                }],
+            ]
+            .concat(),
+            discard_depth,
+            service: None,
+            written: BTreeSet::new(),
+        });
+        all.extend(own.or(assumed_read).filter(|_| self.mode != Mode::StaleReads));
     }
 }
 
@@ -145,6 +161,8 @@ struct PlannedBranch<'a> {
     position: Vec<Position>,
     /// The index in `position` of the innermost call that is discarded.
     discard_depth: Option<usize>,
+    /// `None` stands for all services.
+    service: Option<usize>,
     written: BTreeSet<u32>,
 }
 
@@ -153,7 +171,11 @@ impl PlannedBranch<'_> {
         let [first, second] = [self.handler, later.handler];
         let are_independent = first.key.zip(second.key).is_some_and(|(one, other)| one != other);
         let are_reads = first.mode == Mode::ReadOnly && second.mode == Mode::ReadOnly;
-        if first.service != second.service || are_independent || are_reads {
+        let are_apart = self
+            .service
+            .zip(later.service)
+            .is_some_and(|(one, other)| one != other);
+        if are_apart || are_independent || are_reads {
             return true;
         }
         // The depth of the handler in which their paths part.

@@ -24,7 +24,7 @@ from ._context import (
 from ._errors import DeadlineExceededError, UsageError
 from ._savepoints import Savepoint
 from ._slots import Slots
-from ._sql import classify, releases_session_lock
+from ._sql import Statement, classify, releases_session_lock, savepoint_statements
 
 Hook = Callable[[], Awaitable[object]]
 EngineName = Literal["postgres", "mysql"]
@@ -128,7 +128,8 @@ class Branch(abc.ABC):
         if self.engine == "local" and _ENDS_TRANSACTION.match(sql):
             self.reject("the work ended its transaction with SQL; leave that to the scope")
         self._on_statement(sql)
-        self.__track_savepoint(sql)
+        for statement in savepoint_statements(sql):
+            self.__track_savepoint(statement)
 
     def _on_statement(self, sql: str) -> None:
         kind = classify(sql).kind
@@ -141,8 +142,8 @@ class Branch(abc.ABC):
         if kind == "write":
             self.on_write()
 
-    def __track_savepoint(self, sql: str) -> None:
-        kind, name = classify(sql)
+    def __track_savepoint(self, statement: Statement) -> None:
+        kind, name = statement
         savepoints = self.__named_savepoints
         if kind == "savepoint":
             savepoints.append((name, self.__scope.savepoints.begin(self._database)))
