@@ -198,7 +198,7 @@ async fn voided_order(operator: &Operator, shop: &mut ShopDeployment) {
     tokio::spawn(order(shop, "A6").send());
     eventually("the order has reported its call", async || {
         let (_, listed) = shop.cluster.cli(&["txn", "list", "--label", "order=A6"]).await;
-        listed.to_string().contains("/reservations").then_some(())
+        listed.to_string().contains(r#""kind":"call""#).then_some(())
     })
     .await;
     let orders = [("orders", 0), ("orders", 1)];
@@ -244,7 +244,7 @@ async fn blocked_order(operator: &Operator, shop: &ShopDeployment) {
     operator.open_order("A4").await;
     for text in [
         "Branch in inventory failed",
-        "Lock wait timeout",
+        "[code 1205]",
         "for a lock in inventory, behind",
         "order=A3",
     ] {
