@@ -287,6 +287,8 @@ pub(super) struct AppError {
     pub(super) code: Option<String>,
     pub(super) table: Option<String>,
     pub(super) constraint: Option<String>,
+    /// The application's own words around a database's error.
+    pub(super) own_message: Option<String>,
     /// The SDK knows it to be a conflict or an outage, such as a broken connection.
     pub(super) retryable: bool,
     /// The pool has refused a connection, because its queue is too long.
@@ -329,11 +331,17 @@ impl AppError {
         }
     }
 
-    /// Marks the message of a database's error, so that timelines omit it. One of a `begin` script has no parameters.
+    /// Marks the message of a database's error, so that timelines omit it, and keep only the application's own words before the mark.
+    /// An error of a `begin` script has no parameters.
     pub(super) fn labelled(mut self) -> Self {
         if let Some(code) = self.code.as_deref().filter(|_| !self.precedes_work()) {
             let label = database_label(code, self.table.as_deref(), self.constraint.as_deref());
             self.message.insert_str(0, &label);
+            let own_message = self.own_message.as_deref().unwrap_or_default();
+            let own_message = own_message.trim_end_matches([':', ' ']);
+            if !own_message.is_empty() {
+                self.message.insert_str(0, &format!("{own_message}: "));
+            }
         }
         self
     }
