@@ -85,7 +85,7 @@ func (e *enlistment) runStatement(ctx context.Context, query string, execute fun
 
 func (e *enlistment) recordStatement(query string) error {
 	s := e.scope
-	e.report.hasStatements.Store(true)
+	e.noteStatement()
 	if e.hasWritten && unlockCall.MatchString(query) {
 		return errEarlyUnlock
 	}

@@ -151,6 +151,7 @@ type appError struct {
 	Code       string `json:"code,omitempty"`
 	Table      string `json:"table,omitempty"`
 	Constraint string `json:"constraint,omitempty"`
+	OwnMessage string `json:"own_message,omitempty"`
 	Retryable  bool   `json:"retryable,omitempty"`
 	Permanent  bool   `json:"permanent,omitempty"`
 	Overloaded bool   `json:"overloaded,omitempty"`
@@ -183,6 +184,7 @@ func (s *scope) describe(err error) *appError {
 	if described.Code = class.Code; described.Code != "" {
 		// The agent needs the database's message to classify the error, and hides it because of the code.
 		described.Message = firstLine(err.Error())
+		described.OwnMessage = ownMessage(err)
 	}
 	described.Table, described.Constraint = namesIn(err)
 	var network *net.OpError

@@ -131,6 +131,22 @@ func currentGoroutine() goroutineID {
 	return numberAfter(header[:runtime.Stack(header[:], false)], "goroutine ")
 }
 
+// currentGoroutineLater returns a function that returns the id of the calling goroutine. A trace's cost grows with the depth of
+// the stack. So a new goroutine, whose stack is empty, reads its parent's id while the caller waits for its database.
+func currentGoroutineLater() func() goroutineID {
+	var id goroutineID
+	var reading sync.WaitGroup
+	reading.Add(1)
+	go func() {
+		defer reading.Done()
+		_, id = currentGoroutineAndParent()
+	}()
+	return func() goroutineID {
+		reading.Wait()
+		return id
+	}
+}
+
 // currentGoroutineAndParent also returns the goroutine that has started the calling one.
 func currentGoroutineAndParent() (current, parent goroutineID) {
 	trace := debug.Stack()

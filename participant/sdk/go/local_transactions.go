@@ -11,7 +11,7 @@ import (
 
 // localTransaction is an open transaction on a registered pool.
 type localTransaction struct {
-	owner goroutineID
+	owner func() goroutineID
 	// Closed when the library rolls it back in the background, for which the application does not wait.
 	cancelled <-chan struct{}
 }
@@ -31,7 +31,7 @@ func (p *Pool) TrackLocalTransaction(ctx context.Context) (end func()) {
 	if b := bindingOf(ctx); b.isOutside && b.suspended == nil {
 		return func() {}
 	}
-	tx := &localTransaction{owner: currentGoroutine(), cancelled: ctx.Done()}
+	tx := &localTransaction{owner: currentGoroutineLater(), cancelled: ctx.Done()}
 	open := &openLocalTransactions
 	open.mu.Lock()
 	defer open.mu.Unlock()
@@ -44,14 +44,18 @@ func (p *Pool) TrackLocalTransaction(ctx context.Context) (end func()) {
 }
 
 func checkNoLocalTransaction() error {
-	owners := ownersOfLocalTransactions()
-	if len(owners) > 0 && slices.Contains(owners, currentGoroutine()) {
+	open := activeLocalTransactions()
+	if len(open) == 0 {
+		return nil
+	}
+	current := currentGoroutine()
+	if current != 0 && slices.ContainsFunc(open, func(tx *localTransaction) bool { return tx.owner() == current }) {
 		return errInLocalTransaction
 	}
 	return nil
 }
 
-func ownersOfLocalTransactions() (owners []goroutineID) {
+func activeLocalTransactions() (active []*localTransaction) {
 	open := &openLocalTransactions
 	open.mu.Lock()
 	defer open.mu.Unlock()
@@ -59,10 +63,8 @@ func ownersOfLocalTransactions() (owners []goroutineID) {
 		select {
 		case <-tx.cancelled:
 		default:
-			if tx.owner != 0 {
-				owners = append(owners, tx.owner)
-			}
+			active = append(active, tx)
 		}
 	}
-	return owners
+	return active
 }

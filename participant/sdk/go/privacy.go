@@ -9,7 +9,6 @@ import (
 	"errors"
 	"log/slog"
 	"net/http"
-	"net/url"
 	"reflect"
 	"regexp"
 	"strings"
@@ -35,28 +34,22 @@ func PublicMessage(err error) string {
 	return "the request failed; reference " + reference
 }
 
-// The texts of the errors of pgx, go-sql-driver/mysql and lib/pq, which remain after wrapping one with %v.
-var databaseErrorText = regexp.MustCompile(`(ERROR|FATAL): .*\(SQLSTATE (\w{5})\)|\bError (\d{4})(?: \(\w{5}\))?: |\bpq: `)
+// The texts of the errors of pgx, go-sql-driver/mysql and lib/pq, which remain after wrapping one with %v. PostgreSQL
+// translates the severity.
+var databaseErrorText = regexp.MustCompile(`(?s)\p{Lu}{4,}: .*\(SQLSTATE (\w{5})\)|\bError (\d{4})(?: \(\w{5}\))?: |\bpq: `)
 
-// summarize returns an error's text without what operators must not see: SQL parameters, and the path of a request.
+// summarize returns an error's text with the code of a database's error in place of its message, which may quote parameters.
 func summarize(err error, code string) string {
-	var own *Error
-	if code != "" && errors.As(err, &own) && own.Kind == ErrUsage {
-		return own.Error()
-	} else if code != "" {
-		return "database error " + code
+	match := databaseErrorText.FindStringSubmatch(err.Error())
+	if match == nil {
+		return firstLine(err.Error())
 	}
-	text := err.Error()
-	if match := databaseErrorText.FindStringSubmatch(text); match != nil {
-		return strings.TrimSpace("database error " + match[2] + match[3])
-	}
-	var request *url.Error
-	if errors.As(err, &request) {
-		if target, err := url.Parse(request.URL); err == nil {
-			text = strings.ReplaceAll(text, request.URL, target.Scheme+"://"+target.Host)
-		}
-	}
-	return firstLine(text)
+	return strings.TrimSpace(ownMessage(err) + "database error " + cmp.Or(code, match[1], match[2]))
+}
+
+// ownMessage returns an error's text up to where it quotes a database's.
+func ownMessage(err error) string {
+	return firstLine(databaseErrorText.Split(err.Error(), 2)[0])
 }
 
 // firstLine omits the other lines, which may hold SQL parameters.

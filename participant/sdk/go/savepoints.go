@@ -42,7 +42,7 @@ type savepoint struct {
 	effectCount, goroutineCount int
 }
 
-// knownGoroutine is a goroutine that has used the scope, other than the one that runs the scope's work.
+// knownGoroutine is a goroutine that has used the scope.
 type knownGoroutine struct {
 	parent goroutineID
 	// The number of goroutines that were known before it.
@@ -62,7 +62,7 @@ var errHookOfOtherGoroutine = misuse("a local transaction was rolled back after 
 	"own goroutine, or outside its duration")
 
 func (l *savepointLog) begin(branch *enlistment, name string) *savepoint {
-	goroutine := currentGoroutine()
+	goroutine := l.noteGoroutine()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	created := &savepoint{branch, name, goroutine, len(l.effects), len(l.goroutines)}
@@ -104,14 +104,17 @@ func (l *savepointLog) rollBack(target *savepoint) (err error) {
 	return err
 }
 
-// mayHaveStarted reports whether a savepoint's block may have started a goroutine. Go shows a goroutine's parent, but not its
-// age, so a child counts unless it has used the scope before the savepoint.
+// mayHaveStarted reports whether a savepoint's block may have started a goroutine. Go shows only a goroutine's own parent,
+// and not its age. So a goroutine counts unless it, or an ancestor, is known to be older than the savepoint.
 func (l *savepointLog) mayHaveStarted(target *savepoint, goroutine goroutineID) bool {
-	known, ok := l.goroutines[goroutine]
-	if !ok || known.rank < target.goroutineCount {
+	if goroutine == target.goroutine {
+		return true
+	}
+	if goroutine == l.goroutines[target.goroutine].parent {
 		return false
 	}
-	return known.parent == target.goroutine || l.mayHaveStarted(target, known.parent)
+	known, ok := l.goroutines[goroutine]
+	return !ok || known.rank >= target.goroutineCount && l.mayHaveStarted(target, known.parent)
 }
 
 // onSQL takes a statement of the application that has created, released or rolled back a savepoint.

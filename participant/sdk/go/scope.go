@@ -84,6 +84,8 @@ type scope struct {
 	// The databases on which the agent is known to reject a branch.
 	rejected []string
 
+	// Held while a branch begins, and during the wait for [Lock], so that no branch takes a snapshot before the grant. It
+	// precedes the lock requesting.
 	enlisting sync.Mutex
 	branches  []*enlistment
 	// By database. It includes a branch that could not begin. A change also needs the lock requesting.

@@ -70,6 +70,8 @@ func (s *scope) sendCall(method, target string) (reply, error) {
 
 // sendLock sends `lock` with the branches that precede it, which may have a snapshot.
 func (s *scope) sendLock(ctx context.Context, name string) (reply, error) {
+	s.enlisting.Lock()
+	defer s.enlisting.Unlock()
 	s.requesting.Lock()
 	defer s.requesting.Unlock()
 	branches := map[string]any{}
@@ -77,6 +79,16 @@ func (s *scope) sendLock(ctx context.Context, name string) (reply, error) {
 		branches[database] = map[string]any{"start_us": report.StartUS, "has_statements": report.hasStatements.Load()}
 	}
 	return s.requestLocked(ctx, request{"op": "lock", "name": name, "branches": branches})
+}
+
+// noteStatement records that the application starts a statement, which may take a snapshot. The first one waits for a lock
+// that the scope has requested.
+func (e *enlistment) noteStatement() {
+	if !e.report.hasStatements.Load() {
+		e.scope.requesting.Lock()
+		defer e.scope.requesting.Unlock()
+		e.report.hasStatements.Store(true)
+	}
 }
 
 // database returns the agent's name for the pool's database, or "" if that is unknown.

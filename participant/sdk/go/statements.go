@@ -4,53 +4,66 @@ package synod
 
 import (
 	"regexp"
+	"slices"
 	"strings"
 )
 
 var (
-	commentOrString = regexp.MustCompile(`(?s)--[^\n]*|/\*[^!].*?\*/|'[^']*'`)
-	readingStart    = regexp.MustCompile(`^[\s(]*($|(SELECT|WITH|VALUES|TABLE|EXPLAIN|DECLARE|FETCH|CLOSE|SHOW|DESCRIBE|SET|RESET)\b)`)
-	writingStart    = regexp.MustCompile(`(?i)^\s*(insert|update|delete)\b`)
-	writingClause   = regexp.MustCompile(`\b(INSERT\s+INTO|DELETE\s+FROM|MERGE\s+INTO|UPDATE\s+(\S+\s+){1,4}SET)\b`)
-	fromClause      = regexp.MustCompile(`\bFROM\b`)
-	// A query that does nothing but call a function is how PostgreSQL's applications run their routines.
-	functionCall    = regexp.MustCompile(`^\s*SELECT\s+(\*\s+FROM\s+)?([\w."]+)\(`)
-	readingFunction = regexp.MustCompile(`^((PG_|CURRENT_|TXID_|JSON|TO_|GEN_RANDOM|UUID|REGEXP_|ST_|UTC_)\S*` +
-		`|ABS|AGE|ARRAY|ARRAY_LENGTH|ARRAY_TO_STRING|CAST|CEIL|CHAR_LENGTH|CLOCK_TIMESTAMP|COALESCE|CONCAT|CONCAT_WS` +
-		`|CONNECTION_ID|CONVERT|CONVERT_TZ|COUNT|CURDATE|CURRVAL|CURTIME|DATABASE|DATE|DATE_ADD|DATE_FORMAT|DATE_PART` +
-		`|DATE_SUB|DATE_TRUNC|DATEDIFF|DECODE|ENCODE|EXISTS|EXTRACT|FLOOR|FORMAT|FOUND_ROWS|FROM_UNIXTIME|GENERATE_SERIES` +
-		`|GET_LOCK|GREATEST|HASHTEXT|HEX|IF|IFNULL|LAST_INSERT_ID|LASTVAL|LEAST|LEFT|LENGTH|LOWER|MAKE_DATE|MAKE_INTERVAL` +
-		`|MAKE_TIMESTAMP|MD5|MOD|NEXTVAL|NOW|NULLIF|POWER|RAND|RANDOM|RELEASE_LOCK|REPLACE|RIGHT|ROUND|ROW_COUNT` +
-		`|SET_CONFIG|SHA2|SHA256|SLEEP|SPLIT_PART|SQRT|STATEMENT_TIMESTAMP|STRING_TO_ARRAY|SUBSTR|SUBSTRING|SYSDATE` +
-		`|TIMESTAMPDIFF|TIMEZONE|TRANSACTION_TIMESTAMP|TRIM|TRUNC|UNIX_TIMESTAMP|UNNEST|UPPER|VERSION)$`)
+	// The group is a quoted name, in which a comment or a string does not begin.
+	commentOrString = regexp.MustCompile("(?s)--[^\\n]*|/\\*[^!].*?\\*/|'[^']*'|(" + quotedName.String() + ")")
+	quotedName      = regexp.MustCompile("\"[^\"]*\"|`[^`]*`")
+
+	readingStart   = regexp.MustCompile(`^[\s(]*($|(select|with|values|table|explain|declare|fetch|close|show|describe|set|reset)\b)`)
+	writingStart   = regexp.MustCompile(`(?i)^\s*(insert|update|delete)\b`)
+	rowLock        = regexp.MustCompile(`\bfor\s+(no\s+key\s+)?update\b`)
+	writingKeyword = regexp.MustCompile(`\b(insert|update|delete|merge|into|set\s+statement)\b`)
+	// After AS, the parentheses hold an alias's columns or a type's size.
+	callOrAlias = regexp.MustCompile(`(\bas\s+)?([\pL\d_.$]+)\s*\(`)
 
 	savepointStatement = regexp.MustCompile(
-		"(?i)^\\s*(savepoint|release|rollback)\\s+((work|transaction|to|savepoint)\\s+)*[\"`]?([^\\s\"`;]+)[\"`]?[\\s;]*$")
+		"^\\s*(savepoint|release|rollback)\\s+((work|transaction|to|savepoint)\\s+)*[\"`]?([^\\s\"`;]+)[\"`]?[\\s;]*$")
 	unlockCall = regexp.MustCompile(`(?i)^\s*(select|do)\s+(pg_advisory_unlock(_all)?|release_lock|release_all_locks)\s*\(`)
 )
 
-// mayWrite reports whether SQL may change data. Anything unknown counts, including the empty text of a batch. It misses a
-// function that writes, if a query calls it for a table's rows.
+// The keywords and built-in functions that precede a parenthesis, and change no rows. See participant/sdk/statements.json.
+var (
+	readingCalls = strings.Fields(`abs against age all and any array array_agg array_length array_position array_to_string as avg between bool_and
+		bool_or by cardinality cast ceil char char_length clock_timestamp coalesce concat concat_ws connection_id convert
+		convert_tz count curdate currval curtime database date date_add date_format date_part date_sub date_trunc datediff
+		decimal decode dense_rank distinct else encode except exists explain extract filter first_value floor format
+		found_rows from from_unixtime generate_series get_lock greatest group group_concat hashtext having hex if ifnull
+		ilike in index intersect join lag last_insert_id lastval lateral lead least left length like limit lower make_date
+		make_interval match materialized max md5 min mod nextval not now nullif numeric offset on or over position power
+		rand random rank release_lock replace right round row row_count row_number row_to_json select set set_config sha2
+		sha256 sleep some split_part sqrt string_agg string_to_array substr substring sum sysdate then timestamp
+		timestampdiff timezone trim trunc union unix_timestamp unnest upper using values varchar version when where`)
+	readingPrefixes = strings.Fields("current_ gen_random_ json_ jsonb_ pg_ regexp_ st_ to_ txid_ utc_ uuid")
+)
+
+// mayWrite returns false only if SQL certainly changes no rows. A query that calls an unknown function may write, and so
+// may a batch, whose text is empty.
 func mayWrite(query string) bool {
 	// The second test spares a bulk insert the scan of its values.
 	if query == "" || writingStart.MatchString(query) {
 		return true
 	}
-	for _, statement := range splitStatements(query) {
-		if !readingStart.MatchString(statement) || writingClause.MatchString(statement) || callsRoutine(statement) {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(splitStatements(query), func(statement string) bool {
+		code := rowLock.ReplaceAllString(quotedName.ReplaceAllString(statement, "quoted"), " ")
+		return !readingStart.MatchString(code) || writingKeyword.MatchString(code) || callsUnknownFunction(code)
+	})
 }
 
-func callsRoutine(statement string) bool {
-	call := functionCall.FindStringSubmatch(statement)
-	if call == nil || readingFunction.MatchString(call[2]) {
-		return false
-	}
-	isTableFunction := call[1] != ""
-	return isTableFunction || !fromClause.MatchString(statement)
+func callsUnknownFunction(code string) bool {
+	return slices.ContainsFunc(callOrAlias.FindAllStringSubmatch(code, -1), func(match []string) bool {
+		isAlias := match[1] != ""
+		return !isAlias && !isReadingCall(strings.TrimPrefix(match[2], "pg_catalog."))
+	})
+}
+
+func isReadingCall(name string) bool {
+	hasPrefix := func(prefix string) bool { return strings.HasPrefix(name, prefix) }
+	hasSchema := strings.Contains(name, ".")
+	return !hasSchema && (slices.Contains(readingCalls, name) || slices.ContainsFunc(readingPrefixes, hasPrefix))
 }
 
 // A savepointCommand is a statement that creates, releases or rolls back a savepoint.
@@ -69,7 +82,7 @@ func parseSavepoints(query string) (commands []savepointCommand, hasOthers bool)
 	}
 	for _, statement := range splitStatements(query) {
 		if match := savepointStatement.FindStringSubmatch(statement); match != nil {
-			commands = append(commands, savepointCommand{keyword: strings.ToLower(match[1]), name: strings.ToLower(match[4])})
+			commands = append(commands, savepointCommand{keyword: match[1], name: match[4]})
 		} else if strings.TrimSpace(statement) != "" {
 			hasOthers = true
 		}
@@ -77,7 +90,7 @@ func parseSavepoints(query string) (commands []savepointCommand, hasOthers bool)
 	return commands, hasOthers
 }
 
-// splitStatements returns the statements of a string in upper case, without their comments and string literals.
+// splitStatements returns the statements of a string in lower case, without their comments and string literals.
 func splitStatements(query string) []string {
-	return strings.Split(strings.ToUpper(commentOrString.ReplaceAllString(query, " ")), ";")
+	return strings.Split(strings.ToLower(commentOrString.ReplaceAllString(query, " $1")), ";")
 }

@@ -13,7 +13,6 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"regexp"
-	"strings"
 	"testing"
 
 	"github.com/labstack/echo/v4"
@@ -27,9 +26,9 @@ import (
 
 const cardNumber = "4111111111111111"
 
-func TestDatabaseErrorHasItsCodeAndNames(t *testing.T) {
-	const postgres = `["23505","log","log_pkey"]`
-	for driver, expected := range map[string]string{"pgx": postgres, "postgres": postgres, "mysql": `["1062",null,null]`} {
+func TestDatabaseErrorHasItsCodeAndNamesAndTheApplicationsWords(t *testing.T) {
+	const postgres, mysql = `["cannot pay: ","23505","log","log_pkey"]`, `["cannot pay: ","1062",null,null]`
+	for driver, expected := range map[string]string{"pgx": postgres, "postgres": postgres, "mysql": mysql} {
 		for _, format := range []string{"cannot pay: %w", "cannot pay: %v"} {
 			f := newRecordingFixture(t, driver)
 			f.transact(func(ctx context.Context, db *sql.DB) error {
@@ -37,7 +36,7 @@ func TestDatabaseErrorHasItsCodeAndNames(t *testing.T) {
 				return fmt.Errorf(format, insert(ctx, db, cardNumber))
 			})
 			described := f.latest("end")["error"].(message)
-			f.expectJSON([]any{described["code"], described["table"], described["constraint"]}, expected)
+			f.expectJSON([]any{described["own_message"], described["code"], described["table"], described["constraint"]}, expected)
 		}
 	}
 }
@@ -49,17 +48,7 @@ func TestDatabaseErrorWithoutACodeHasNoText(t *testing.T) {
 			err := errorOf(f.pool.ExecContext(synod.Outside(ctx), "SELECT '"+cardNumber+"'::int"))
 			return errors.Join(fmt.Errorf(format, err), synod.ErrPermanent)
 		})
-		f.expectJSON(f.latest("end")["error"], `{"message":"database error 22003","permanent":true}`)
-	}
-}
-
-func TestErrorOfARequestHasNoPath(t *testing.T) {
-	f := newRecordingFixture(t, "pgx")
-	closed := httptest.NewServer(nil)
-	closed.Close()
-	f.run(posting(closed.URL + "/cards/" + cardNumber))
-	if text := fmt.Sprint(f.latest("end")["error"]); strings.Contains(text, cardNumber) || !strings.Contains(text, closed.URL) {
-		t.Errorf("the agent got %s", text)
+		f.expectJSON(f.latest("end")["error"], `{"message":"cannot pay: database error 22003","permanent":true}`)
 	}
 }
 

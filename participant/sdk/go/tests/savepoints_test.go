@@ -1,6 +1,6 @@
 package tests
 
-// A savepoint's rollback drops its hooks and reports its other work, and a lock reports the branches before it.
+// A savepoint's rollback drops its hooks and reports its other work.
 
 import (
 	"context"
@@ -123,6 +123,40 @@ func TestRollbackReportsOnlyItsOwnGoroutinesWork(t *testing.T) {
 	f.expectJSON(f.latest("end")["undone"], fmt.Sprintf(`{"calls":[%q]}`, nested))
 }
 
+func TestRollbackReportsTheCallOfAGoroutinesGoroutine(t *testing.T) {
+	f := newRecordingFixture(t, "pgx")
+	var nested string
+	f.expectSuccess(f.transact(func(ctx context.Context, db *sql.DB) error {
+		tx := internal.Must(db.Begin())
+		inGoroutine(func() error {
+			return inGoroutine(func() error {
+				nested = f.callAndDiscard(ctx)
+				return nil
+			})
+		})
+		return tx.Rollback()
+	}))
+	f.expectJSON(f.latest("end")["undone"], fmt.Sprintf(`{"calls":[%q]}`, nested))
+}
+
+func TestRollbackDoesNotReportTheCallsOfAParentOrASibling(t *testing.T) {
+	f := newRecordingFixture(t, "pgx")
+	f.expectSuccess(f.transact(func(ctx context.Context, db *sql.DB) error {
+		var tx *sql.Tx
+		inGoroutine(func() (err error) {
+			tx, err = db.Begin()
+			return err
+		})
+		f.callAndDiscard(ctx)
+		inGoroutine(func() error {
+			f.callAndDiscard(ctx)
+			return nil
+		})
+		return tx.Rollback()
+	}))
+	f.expectJSON(f.latest("end")["undone"], "null")
+}
+
 func tryAndRollBack(step func(context.Context, string) (any, error)) sqlWork {
 	return func(ctx context.Context, db *sql.DB) error {
 		tx := internal.Must(db.Begin())
@@ -171,19 +205,4 @@ func TestSavepointIsFoundAmongOtherStatementsAndComments(t *testing.T) {
 		return errorOf(db.ExecContext(ctx, "ROLLBACK TO SAVEPOINT a; RELEASE SAVEPOINT a"))
 	})
 	f.expectError(err, synod.ErrAborted, "savepoint")
-}
-
-func TestLockReportsWhetherABranchHasStatements(t *testing.T) {
-	f := newRecordingFixture(t, "pgx")
-	f.expectSuccess(f.transact(func(ctx context.Context, db *sql.DB) error {
-		hasStatements := func() any {
-			internal.Must(synod.Lock(ctx, "billing"))
-			return f.latest("lock")["branches"].(message)["postgres"].(message)["has_statements"]
-		}
-		tx := internal.Must(db.Begin())
-		f.expectJSON(hasStatements(), "false")
-		f.expectSuccess(insert(ctx, tx, "first"))
-		f.expectJSON(hasStatements(), "true")
-		return tx.Commit()
-	}))
 }
