@@ -12,7 +12,8 @@ use tracing::Instrument as _;
 
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 use super::SavepointTracker;
-use super::scope::{IdleBranch, NOT_ENDED, PendingBranch};
+use super::pending::PendingBranch;
+use super::scope::{IdleBranch, NOT_ENDED};
 use super::shared_branch::{self, SharedBranchLoan};
 use super::{Attached, Error, Scope};
 use crate::resource::{

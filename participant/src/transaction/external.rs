@@ -7,7 +7,8 @@ use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
 use tokio::time::Instant;
 
 use super::deadlock::ExternalPoolWait;
-use super::scope::{Expiry, PendingBranch};
+use super::pending::PendingBranch;
+use super::scope::Expiry;
 use super::{Attached, BranchTransaction, Error, IdleBranch, TransactionHandle};
 use crate::random::random_u64;
 use crate::resource::{BranchContext, LockHolder, ResourceManager};

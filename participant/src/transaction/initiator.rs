@@ -5,6 +5,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use synod_participant_core::scope::LockRejection;
 use synod_participant_core::session::RequestError;
 use synod_participant_core::transaction::CommitSubmission;
 use synod_proto::history::{Label, MAX_LABELS};
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use super::outcome::{OutcomeCell, TransactionOutcome};
-use super::scope::PrepareBatch;
+use super::prepare::PrepareBatch;
 use super::{Error, Scope, TransactionHandle};
 use crate::error::text::impl_debug_as_display;
 use crate::error::{AbortError, BoxError, CompletionError, ErrorClass};
@@ -260,16 +261,16 @@ impl Transaction {
         if !lock.is_held() {
             return Err(LockError::Lost(lock.lost_error()));
         }
-        if self.scope().has_snapshot_before(lock.granted_at()) {
-            return Err(LockError::Invalid(LOCK_AFTER_SNAPSHOT.to_owned()));
-        }
-        match self.scope().require(lock.required_locks()) {
-            true => Ok(()),
-            false => Err(LockError::Invalid(format!(
-                "a transaction can require at most {MAX_REQUIRED_LOCKS} locks, and only before it is \
-                 committed"
-            ))),
-        }
+        let (scope, locks) = (self.scope(), lock.required_locks());
+        let required = scope.state().core.require(locks, scope.age_at(lock.granted_at()));
+        required.map_err(|rejection| {
+            LockError::Invalid(match rejection {
+                LockRejection::AfterSnapshot => LOCK_AFTER_SNAPSHOT.to_owned(),
+                LockRejection::TooManyOrClosed => format!(
+                    "a transaction can require at most {MAX_REQUIRED_LOCKS} locks, and only before it is committed"
+                ),
+            })
+        })
     }
 
     /// Prepares the initiator's own branches in parallel, and commits the transaction. Once the outcome is

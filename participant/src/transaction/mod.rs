@@ -12,6 +12,9 @@
 //! | `hooks.rs` | a handler's after-commit hooks |
 //! | `savepoint.rs` | the work that a savepoint's rollback cannot undo |
 //! | `scope.rs` | the calls, branches and votes of one transaction in this process |
+//! | `pending.rs` | the branches and calls that have begun and not ended |
+//! | `prepare.rs` | the prepare phase of a scope's branches |
+//! | `proposals.rs` | the commit or abort that an initiator proposes |
 //! | `deadlock.rs` | the waits of a scope's branches, and its failure as a victim |
 //! | `report.rs` | the labels and the timeline for the leader's history |
 //! | `redaction.rs` | what a timeline omits |
@@ -28,7 +31,10 @@ mod handle;
 mod hooks;
 mod initiator;
 mod outcome;
+mod pending;
+mod prepare;
 mod progress;
+mod proposals;
 mod redaction;
 mod report;
 pub(crate) mod retry;
@@ -47,8 +53,9 @@ pub use handle::TransactionHandle;
 pub(crate) use initiator::LOCK_AFTER_SNAPSHOT;
 pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};
 pub use outcome::TransactionOutcome;
+pub(crate) use pending::PendingCall;
 pub use retry::RetryOptions;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 pub(crate) use savepoint::SavepointTracker;
-pub(crate) use scope::{IdleBranch, PendingCall, Scope};
+pub(crate) use scope::{IdleBranch, Scope};
 pub(crate) use step::PendingTry;

@@ -7,18 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use futures::future::{BoxFuture, join_all};
-use synod_participant_core::branch::PendingPrepare;
+use futures::future::BoxFuture;
 use synod_participant_core::call_context::CallContext;
 use synod_participant_core::scope::{BranchMode, BranchStart, SavepointWork, TransactionScope};
-use synod_participant_core::transaction::{
-    AbortSubmission, CallRejection, CallVotes, CommitRejection, CommitSubmission, SharedBranchCalls,
-    VoteIgnoreReason,
-};
-use synod_proto::command::{Proposal, RequiredLock};
+use synod_participant_core::transaction::{CallRejection, CallVotes, VoteIgnoreReason};
 use synod_proto::history::{SpanKind, Timeline};
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
-use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection};
+use synod_proto::session::Rejection;
 use synod_proto::text::redact_urls;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
@@ -26,10 +21,9 @@ use tokio_util::sync::CancellationToken;
 use super::deadlock::{Contention, WatchedBranch};
 use super::hooks::Hook;
 use super::outcome::OutcomeCell;
-use super::report::{EarlierAttempts, ReportRecorder};
+use super::pending::{PendingBranch, PendingCall};
+use super::report::ReportRecorder;
 use super::savepoint::OpenSavepoints;
-#[cfg(any(feature = "postgres", feature = "mysql"))]
-use super::savepoint::SavepointTracker;
 use super::{Attached, Error};
 use crate::confinement::{WorkKind, confine};
 use crate::error::is_retryable;
@@ -45,12 +39,8 @@ pub(super) const ALREADY_DECIDED: &str = "the transaction was already decided wi
 /// Rollback reason for a branch whose guard was dropped.
 pub(super) const NOT_ENDED: &str = "the local transaction was dropped without `end`";
 
-const CALL_DROPPED: &str = "the call was dropped before its response arrived";
+pub(super) const CALL_DROPPED: &str = "the call was dropped before its response arrived";
 pub(super) const TRY_DROPPED: &str = "the try was dropped before it completed";
-
-/// Abort reason of a transaction that the application has dropped.
-const DROPPED: &str = "it was dropped before its commit: either its future was cancelled, for example because its \
-     client disconnected, or its function returned early";
 
 /// A local transaction that no guard holds, with its type erased. Dropping it rolls it back.
 pub(crate) trait IdleBranch: Any + Send {
@@ -75,6 +65,7 @@ pub(crate) struct Scope {
     participant: Participant,
     gtid: Gtid,
     pub(super) deadline: UnixMillis,
+    began_at: Instant,
     is_initiator: bool,
     state: Mutex<ScopeState>,
     /// Cancelled by the session when the transaction is decided without this scope's branches.
@@ -91,7 +82,7 @@ pub(crate) struct Scope {
 pub(super) struct ScopeState {
     pub(super) core: TransactionScope,
     /// Details of each call and branch.
-    calls: BTreeMap<CallId, CallInfo>,
+    pub(super) calls: BTreeMap<CallId, CallInfo>,
     /// By the branch's call id.
     pub(super) idle: BTreeMap<CallId, Box<dyn IdleBranch>>,
     /// The shared branches that contain work of this scope.
@@ -101,8 +92,6 @@ pub(super) struct ScopeState {
     /// `None` for one whose savepoint was rolled back.
     pub(super) hooks: Vec<Option<Hook>>,
     pub(super) savepoints: OpenSavepoints,
-    /// For each branch above `READ COMMITTED`, the earliest time at which it may have taken its snapshot.
-    snapshots: BTreeMap<CallId, Instant>,
     /// Why the handler votes to abort, whatever it responds.
     refusal: Option<String>,
     pub(super) watched: Vec<WatchedBranch>,
@@ -112,7 +101,7 @@ pub(super) struct ScopeState {
     watchdog: Option<AbortHandle>,
     pub(super) expiry: Option<Expiry>,
     /// The number of this scope's tries, and of its calls that are not known to have run none.
-    possible_step_count: usize,
+    pub(super) possible_step_count: usize,
     /// Whether the handler has reported a conflict or an outage with a status that its caller will not see.
     has_asked_for_retry: bool,
     /// Whether the pool of an agent's application has refused a connection.
@@ -121,9 +110,9 @@ pub(super) struct ScopeState {
 }
 
 pub(super) struct CallInfo {
-    target: Arc<str>,
+    pub(super) target: Arc<str>,
     /// Whether the call failed in such a way that a new transaction may succeed.
-    is_retryable: bool,
+    pub(super) is_retryable: bool,
     pub(super) contention: Option<Contention>,
 }
 
@@ -136,10 +125,6 @@ pub(super) enum Expiry {
     Deadlock(String),
     SiblingLock,
 }
-
-/// The local transactions of a closed scope, ready to be prepared.
-#[must_use]
-pub(crate) struct PrepareBatch(Vec<(PendingPrepare, Box<dyn IdleBranch>)>);
 
 impl std::fmt::Debug for Scope {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -185,6 +170,7 @@ impl Scope {
             participant,
             gtid: core.votes.gtid(),
             deadline: core.votes.deadline(),
+            began_at: Instant::now(),
             is_initiator,
             state: Mutex::new(ScopeState {
                 core,
@@ -194,7 +180,6 @@ impl Scope {
                 committable: BTreeMap::new(),
                 hooks: Vec::new(),
                 savepoints: OpenSavepoints::default(),
-                snapshots: BTreeMap::new(),
                 refusal: None,
                 watched: Vec::new(),
                 is_waiter: false,
@@ -284,14 +269,7 @@ impl Scope {
         state.record_call(id, target);
         state.possible_step_count += 1;
         self.start_reporting(&mut state);
-        let call = PendingCall {
-            context: state.core.votes.context(id),
-            timeline: Timeline::default(),
-            route: String::new(),
-            contention: None,
-            scope: self.clone(),
-            is_finished: false,
-        };
+        let call = PendingCall::new(self, state.core.votes.context(id));
         drop(state);
         // The callee may still reach the coordinator, and would prepare a branch that this process cannot commit.
         if let Err(error) = self.participant.check_available() {
@@ -408,17 +386,9 @@ impl Scope {
         Ok(())
     }
 
-    /// See [`VoteSet::require`](synod_participant_core::transaction::VoteSet::require).
-    pub(super) fn require(&self, locks: impl Iterator<Item = RequiredLock>) -> bool {
-        let core = &mut self.state().core;
-        !core.is_closed() && core.votes.require(locks)
-    }
-
-    /// Returns whether one of the branches may have taken its snapshot before `time`.
-    pub(super) fn has_snapshot_before(&self, time: Instant) -> bool {
-        let state = self.state();
-        let mut snapshots = state.snapshots.iter();
-        snapshots.any(|(&call, &taken_at)| taken_at < time && state.core.has_branch(call))
+    /// Returns the time from the scope's begin until `time`, or zero for an earlier time.
+    pub(super) fn age_at(&self, time: Instant) -> Duration {
+        time.saturating_duration_since(self.began_at)
     }
 
     // ---- expiry ----
@@ -471,98 +441,10 @@ impl Scope {
         }
     }
 
-    // ---- prepare ----
-
-    /// Closes the scope after successful work. See [`TransactionScope::close`].
-    pub(crate) fn close(&self) -> PrepareBatch {
-        let now = self.participant.now();
-        let mut state = self.state();
-        if now >= self.deadline {
-            state.expiry.get_or_insert(Expiry::Deadline);
-        }
-        let prepares = state.core.close(now);
-        let mut idle = std::mem::take(&mut state.idle);
-        for pending in &prepares {
-            let call = pending.branch().call;
-            let kind = idle.get(&call).map_or(SpanKind::Prepare, |tx| tx.span_kind());
-            state.recorder.start_on_database(call, kind, pending.resource());
-        }
-        let with_transaction =
-            |pending: PendingPrepare| idle.remove(&pending.branch().call).map(|tx| (pending, tx));
-        PrepareBatch(prepares.into_iter().filter_map(with_transaction).collect())
-    }
-
-    /// Prepares the branches concurrently and records their votes. The future must not be dropped.
-    ///
-    /// # Errors
-    /// Returns the first failure in the scope, if there is one.
-    pub(crate) async fn prepare(&self, batch: PrepareBatch) -> Result<(), Error> {
-        // The application's branch on a database precedes that of the steps.
-        let mut branches = batch.0.into_iter().peekable();
-        let preparing = std::iter::from_fn(|| {
-            let (pending, mut tx) = branches.next()?;
-            let is_delegated = |(next, steps): &mut (PendingPrepare, Box<dyn IdleBranch>)| {
-                next.resource() == pending.resource() && steps.delegate_to(&mut *tx)
-            };
-            let delegated = branches
-                .peek_mut()
-                .is_some_and(is_delegated)
-                .then(|| branches.next())
-                .flatten();
-            if let Some((steps, _)) = &delegated {
-                self.state().recorder.forget(steps.branch().call);
-            }
-            Some(async move {
-                let mut result = self.prepare_one(pending, tx).await;
-                if let Some((pending, steps)) = delegated {
-                    result = result.and(self.prepare_one(pending, steps).await);
-                }
-                result
-            })
-        });
-        let results = join_all(preparing).await;
-        self.on_closed(&mut self.state());
-        self.check_overlap()?;
-        self.check_deadlock()?;
-        results.into_iter().collect::<Result<(), _>>()?;
-        let state = self.state();
-        let Some(failed) = state.core.votes.failure() else {
-            return Ok(());
-        };
-        Err(match &state.expiry {
-            Some(expiry) => self.expiry_error(expiry),
-            None => Error::RollbackOnly {
-                gtid: self.gtid,
-                target: state.calls[&failed.call].target.to_string(),
-                message: failed.cause.text,
-                is_retryable: state.calls[&failed.call].is_retryable,
-            },
-        })
-    }
-
-    async fn prepare_one(&self, pending: PendingPrepare, tx: Box<dyn IdleBranch>) -> Result<(), Error> {
-        let mut prepared = match crate::panic::catch(tx.prepare()).await {
-            Ok(prepared) => prepared.map_err(Error::from),
-            Err(panic) => Err(Error::Panicked(panic)),
-        };
-        let mut state = self.state();
-        let call = pending.branch().call;
-        if let Ok(PrepareResult::Durable) = prepared {
-            state.committable.insert(pending.branch(), pending.resource());
-        }
-        let voted = match &mut prepared {
-            Ok(prepared) => pending.complete(*prepared),
-            Err(error) => pending.fail(state.record_branch_failure(call, error)),
-        };
-        state.recorder.finish(call, None);
-        if let Err(ignored) = state.core.on_vote(voted, self.participant.session().instance()) {
-            tracing::debug!(gtid = %self.gtid, %call, %ignored, "ignoring a vote");
-        }
-        prepared.map(drop)
-    }
+    // ---- after the work ----
 
     /// Stops the watchdog, and releases the idle local transactions and their databases.
-    fn on_closed(&self, state: &mut ScopeState) {
+    pub(super) fn on_closed(&self, state: &mut ScopeState) {
         if let Some(watchdog) = state.watchdog.take() {
             watchdog.abort();
         }
@@ -647,89 +529,6 @@ impl Scope {
         self.state().recorder.timeline()
     }
 
-    // ---- initiator side ----
-
-    /// Builds the commit request, or returns `None` if there is nothing to decide.
-    pub(super) fn commit_request(&self) -> Result<Option<CommitSubmission>, Error> {
-        let mut state = self.state();
-        let commit = state.core.votes.submit_commit().map(|commit| CommitSubmission {
-            report: state.recorder.report(""),
-            ..commit
-        });
-        if state.core.votes.is_trivial() {
-            // Only the history needs this outcome, if it shows the transaction as running.
-            if let Ok(commit) = commit
-                && !state.core.votes.is_empty()
-            {
-                self.participant.session().decide_in_background(commit.request());
-            }
-            return Ok(None);
-        }
-        commit.map(Some).map_err(|rejected| match rejected {
-            CommitRejection::Incomplete(rejected) => self.rejection_error(rejected),
-            rejected => Error::Invalid(format!("{} cannot commit: {rejected}", self.gtid)),
-        })
-    }
-
-    /// Aborts in the background after the commit request was rejected or could not be sent.
-    pub(super) fn on_commit_not_accepted(&self) {
-        self.state().core.votes.retract_commit();
-        self.abort_in_background();
-    }
-
-    /// Rolls back the local work and builds the abort request. Returns `None` if no other process can know of the
-    /// transaction.
-    pub(super) fn abort(&self, cause: Option<AbortCause>) -> Option<AbortSubmission> {
-        let mut state = self.state();
-        self.on_closed(&mut state);
-        if let Some(cause) = &cause {
-            state.recorder.explain_branches(&cause.text);
-        }
-        let mut abort = state.core.abort(cause)?;
-        if let Proposal::Abort { cause, .. } = &abort.decide.proposal {
-            abort.report = state.recorder.report(&cause.text);
-        }
-        Some(abort)
-    }
-
-    pub(super) fn for_next_attempt(&self) -> EarlierAttempts {
-        let state = self.state();
-        let gtid = (!state.core.votes.is_empty()).then_some(self.gtid);
-        state.recorder.for_next_attempt(gtid)
-    }
-
-    pub(super) fn abort_in_background(&self) {
-        if let Some(abort) = self.abort(None) {
-            self.participant.session().decide_in_background(abort.request());
-        }
-    }
-
-    /// Aborts a transaction that the application has dropped. Guards, calls and tries that were dropped along with it
-    /// are not the cause.
-    pub(super) fn abort_dropped(&self) {
-        let failure = self.state().core.votes.failure();
-        let is_effect = |text: &str| {
-            [NOT_ENDED, CALL_DROPPED, TRY_DROPPED]
-                .iter()
-                .any(|one| text.contains(one))
-        };
-        let cause = failure.is_none_or(|failed| is_effect(&failed.cause.text));
-        if let Some(abort) = self.abort(cause.then(|| AbortCause::new(AbortKind::Dropped, DROPPED))) {
-            self.participant.session().decide_in_background(abort.request());
-        }
-    }
-
-    pub(super) fn is_closed(&self) -> bool {
-        self.state().core.is_closed()
-    }
-
-    pub(super) fn on_decision(&self, decision: &Decision) {
-        let recorded = self.state().core.votes.on_decision(decision.clone());
-        if recorded.is_err() {
-            tracing::error!(gtid = %self.gtid, ?decision, "received a second, different outcome; keeping the first");
-        }
-    }
-
     // ---- errors ----
 
     /// Explains why a branch was rolled back or overlaps another, if that is the reason for the rejection.
@@ -806,7 +605,7 @@ impl ScopeState {
     }
 
     /// Returns the cause for a branch's abort vote, and adds the database's name to a database error.
-    fn record_branch_failure(&mut self, call: CallId, error: &mut Error) -> String {
+    pub(super) fn record_branch_failure(&mut self, call: CallId, error: &mut Error) -> String {
         let cause = redact_urls(&error_message(error));
         self.recorder.finish(call, Some(&cause));
         let info = self.record_failure(call, is_retryable(error));
@@ -816,165 +615,5 @@ impl ScopeState {
             *target = Some(branch.to_string());
         }
         format!("{cause} ({branch})")
-    }
-}
-
-/// The reservation of a database's guard. Dropping it is a vote to abort.
-pub(super) struct PendingBranch {
-    scope: Arc<Scope>,
-    id: BranchId,
-    is_finished: bool,
-}
-
-impl PendingBranch {
-    pub(super) fn new(scope: &Arc<Scope>, id: BranchId) -> Self {
-        Self {
-            scope: scope.clone(),
-            id,
-            is_finished: false,
-        }
-    }
-
-    pub(super) fn id(&self) -> BranchId {
-        self.id
-    }
-
-    /// Notes that the branch may have a snapshot from now on.
-    pub(super) fn on_snapshot(&self) {
-        let snapshots = &mut self.scope.state().snapshots;
-        snapshots.entry(self.id.call).or_insert_with(Instant::now);
-    }
-
-    /// Notes that the application may run a statement in the branch.
-    pub(super) fn on_statement(&self) {
-        let work = SavepointWork::Call(self.id.call);
-        self.scope.state().savepoints.on_work(work);
-    }
-
-    #[cfg(any(feature = "postgres", feature = "mysql"))]
-    pub(super) fn open_savepoint(&self) -> SavepointTracker {
-        SavepointTracker::open(&self.scope, self.id.call)
-    }
-
-    /// Returns a dedicated branch's local transaction to the scope.
-    pub(super) fn end(self, tx: Box<dyn IdleBranch>) {
-        self.scope.state().recorder.finish(self.id.call, None);
-        self.hand_over(tx);
-    }
-
-    /// Like [`end`](Self::end), but the branch's span continues, because another process does the work.
-    pub(super) fn hand_over(mut self, tx: Box<dyn IdleBranch>) {
-        self.is_finished = true;
-        let mut state = self.scope.state();
-        if state.core.end(self.id) {
-            state.idle.insert(self.id.call, tx);
-        }
-    }
-
-    /// Records a completed call in a shared branch. Returns `false` if the scope no longer counts the call.
-    pub(super) fn end_shared(mut self, calls: SharedBranchCalls) -> bool {
-        self.is_finished = true;
-        let mut state = self.scope.state();
-        state.recorder.finish(self.id.call, None);
-        state.core.end_shared(self.id, calls)
-    }
-
-    /// Votes to abort because the branch could not begin.
-    pub(super) fn fail(mut self, mut error: Error) -> Error {
-        self.is_finished = true;
-        let mut state = self.scope.state();
-        let cause = state.record_branch_failure(self.id.call, &mut error);
-        state.core.roll_back(self.id, &cause);
-        error
-    }
-}
-
-impl Drop for PendingBranch {
-    fn drop(&mut self) {
-        if !self.is_finished {
-            let mut state = self.scope.state();
-            state.recorder.finish(self.id.call, Some(NOT_ENDED));
-            state.core.roll_back(self.id, NOT_ENDED);
-        }
-    }
-}
-
-/// A call awaiting its response. Dropping it marks the call as failed.
-#[derive(Debug)]
-pub(crate) struct PendingCall {
-    scope: Arc<Scope>,
-    context: CallContext,
-    /// The callee's timeline, once its response has been read.
-    pub(crate) timeline: Timeline,
-    /// The callee's name for its route, likewise.
-    pub(crate) route: String,
-    /// The contention that the callee has reported as the cause of its failure.
-    pub(crate) contention: Option<Contention>,
-    is_finished: bool,
-}
-
-impl PendingCall {
-    /// Returns the transaction context to send with the request.
-    pub(crate) fn context(&self) -> &CallContext {
-        &self.context
-    }
-
-    pub(crate) fn scope(&self) -> &Arc<Scope> {
-        &self.scope
-    }
-
-    /// Records that the request was not sent, or that its votes report no step. Call this at most once.
-    pub(crate) fn rule_out_step(&self) {
-        self.scope.state().possible_step_count -= 1;
-    }
-
-    /// Records a complete, successful response.
-    pub(crate) fn complete(mut self, votes: CallVotes) {
-        self.finish(None, false, |core, id| core.votes.on_reply(id, votes));
-    }
-
-    /// Records a failed call. Votes that came with the response are kept, because they identify the branch
-    /// that voted to abort and the branches to notify.
-    pub(crate) fn fail(mut self, message: &str, is_retryable: bool, votes: Option<CallVotes>) {
-        // The callee's own error explains more than its status.
-        let cause = votes
-            .as_ref()
-            .and_then(|votes| Some(votes.failure.as_ref()?.text.clone()));
-        self.finish(
-            Some(cause.as_deref().unwrap_or(message)),
-            is_retryable,
-            |core, id| match votes {
-                Some(votes) => core.votes.on_failed_reply(id, votes, message),
-                None => core.votes.on_failure(id, message),
-            },
-        );
-    }
-
-    fn finish(
-        &mut self,
-        error: Option<&str>,
-        is_retryable: bool,
-        record: impl FnOnce(&mut TransactionScope, CallId) -> Result<(), VoteIgnoreReason>,
-    ) {
-        self.is_finished = true;
-        let CallContext { gtid, call, .. } = self.context;
-        let mut state = self.scope.state();
-        let nested = std::mem::take(&mut self.timeline);
-        state.recorder.name_route(call, &self.route);
-        state.recorder.finish_call(call, error, nested);
-        match record(&mut state.core, call) {
-            Ok(()) => state.record_failure(call, is_retryable).contention = self.contention.take(),
-            Err(ignored) => tracing::debug!(%gtid, %call, %ignored, "ignoring a response"),
-        }
-    }
-}
-
-impl Drop for PendingCall {
-    fn drop(&mut self) {
-        if !self.is_finished {
-            self.finish(Some(CALL_DROPPED), false, |core, id| {
-                core.votes.on_failure(id, CALL_DROPPED)
-            });
-        }
     }
 }

@@ -14,7 +14,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::scope::{ALREADY_DECIDED, Expiry, NOT_ENDED, PendingBranch};
+use super::pending::PendingBranch;
+use super::scope::{ALREADY_DECIDED, Expiry, NOT_ENDED};
 use super::{Attached, Error, Scope};
 use crate::error::text::error_message;
 use crate::random::random_u64;

@@ -18,9 +18,11 @@
 //! Invariant: a branch is a pending call in the vote set from `begin` or `begin_step` until it votes, and so is a try
 //! until it ends. A branch or try that is lost on any path therefore prevents the commit.
 
+mod locks;
 mod route;
 mod savepoint;
 
+pub use locks::LockRejection;
 pub use savepoint::SavepointWork;
 
 use crate::access::{Access, AccessKind, AccessSet};
@@ -34,6 +36,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::time::Duration;
 use route::RouteDeclaration;
 use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_BRANCHES;
@@ -55,6 +58,8 @@ pub struct TransactionScope {
     offered: BTreeMap<ResourceId, BranchId>,
     /// The call that stood for each.
     successful_tries: BTreeMap<StepId, CallId>,
+    /// For each branch above `READ COMMITTED`, the earliest time at which it may have taken its snapshot.
+    snapshots: BTreeMap<CallId, Duration>,
     /// Whether the work has finished, so that no call or branch can be added.
     is_closed: bool,
 }
@@ -140,6 +145,7 @@ impl TransactionScope {
             branches: BTreeMap::new(),
             offered: BTreeMap::new(),
             successful_tries: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
             is_closed: false,
         }
     }

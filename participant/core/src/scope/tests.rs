@@ -743,6 +743,21 @@ fn t29_step_in_an_undone_savepoint_prevents_the_commit_if_its_try_has_succeeded(
 }
 
 #[test]
+fn t32_lock_must_precede_the_first_snapshot_of_each_branch_that_is_kept() {
+    let at = Duration::from_micros;
+    let mut scope = initiator();
+    let branch = idle(&mut scope, ORDERS).call;
+    let require = |scope: &mut TransactionScope, granted_at| scope.require([].into_iter(), at(granted_at));
+    assert_eq!(require(&mut scope, 5), Ok(()));
+    scope.on_snapshot(branch, at(10));
+    scope.on_snapshot(branch, at(30));
+    assert_eq!(require(&mut scope, 10), Ok(()));
+    assert_eq!(require(&mut scope, 20), Err(LockRejection::AfterSnapshot));
+    scope.discard_branch(ORDERS).unwrap();
+    assert_eq!(require(&mut scope, 20), Ok(()));
+}
+
+#[test]
 fn t26_lookup_without_a_branch_reads_all_databases_of_its_service() {
     let lookup = |caller: &mut TransactionScope, call, database| {
         let mut callee = TransactionScope::incoming(&caller.votes.context(call), EXECUTION, 8);
