@@ -171,6 +171,7 @@ bugs! {
     CommitWithCallUnanswered: "T4", "a commit is proposed while a call has no response", Seeds(100);
     LiveGuardIgnored: "T4", "a scope closes without the branch whose guard is still alive", Seeds(60);
     DroppedGuardIgnored: "T4", "a dropped guard discards its branch instead of voting to abort", Seeds(60);
+    UndoneCallCommitted: "T29", "a call commits although its savepoint was rolled back", Seeds(60);
     VisibleBeforeApplied: "T16", "a commit is reported as visible while the initiator's database is still applying it", Seeds(20);
     RepeatRunsUnderSameId: "T2", "a retried request runs under the same branch id", Seeds(100);
     StoreReturnsBeforeSync: "C1", "the resource manager reports prepared or committed before its write is synced", Seeds(20);

@@ -37,6 +37,7 @@ pub(super) const REQUIRED: &[&str] = &[
     "call rejected on arrival",
     "call rejected by its shared branch",
     "call discarded",
+    "savepoint rolled back",
     "call not awaited",
     "crash while opening a database",
     "delivery awaited",

@@ -7,7 +7,7 @@
 //! | `process` | `session/driver.rs`: one run of the process |
 //! | `process_state` | `session/handle.rs`: requests from tasks |
 //! | `shared_branch` | `session/shared_branch.rs`, `transaction/shared_branch.rs`: branches that stay open between calls |
-//! | `scope` | `transaction/scope.rs`, `transaction/initiator.rs`, `call/incoming.rs` |
+//! | `scope` | `transaction/`, `call/incoming.rs` |
 //! | `branch` | `transaction/branch.rs`: the guard of a local transaction |
 //! | `store` | opening a resource manager and inspecting its tables |
 //! | `rollback` | backups, restores and failovers of a database that holds only an outbox |

@@ -1,5 +1,5 @@
 //! One service's part of a transaction (calls, branches and commit), on top of the real [`TransactionScope`].
-//! Simulates the library's `transaction/scope.rs`, `transaction/initiator.rs` and `call/incoming.rs`.
+//! Simulates the library's scope and initiator in `transaction/`, and `call/incoming.rs`.
 
 use super::branch::SimIdleBranch;
 use super::process_state::{CallResponse, ProcessState, SimWorkGuard};

@@ -21,7 +21,7 @@ use synod::resource::{BranchState, ResourceManager};
 use synod::stores::redb::{RedbDatabase, RedbTransaction};
 use synod_coordinator_core::random::Random;
 use synod_participant_core::call_context::CallContext;
-use synod_participant_core::scope::BranchMode;
+use synod_participant_core::scope::{BranchMode, SavepointWork};
 use synod_participant_core::session::{CallerReply, CallerRequest, RequestError};
 use synod_participant_core::transaction::CommitSubmission;
 use synod_proto::command::Proposal;
@@ -464,6 +464,11 @@ fn swallows_errors(gtid: Gtid) -> bool {
     gtid.to_bytes()[13].is_multiple_of(8)
 }
 
+/// Returns whether this transaction's optional calls are in savepoints that it rolls back; true for one gtid in four.
+fn rolls_back_savepoints(gtid: Gtid) -> bool {
+    gtid.to_bytes()[10].is_multiple_of(4)
+}
+
 /// Returns whether this transaction's branches are independent by keys; false for one gtid in sixteen.
 fn has_keys(gtid: Gtid) -> bool {
     !gtid.to_bytes()[11].is_multiple_of(16)
@@ -648,7 +653,15 @@ async fn transact(state: &Rc<ProcessState>, setup: &super::ServiceSetup) {
             state.count("call discarded");
         } else {
             has_failed |= result.is_err();
-            legs.extend(part.work.legs());
+            match call.filter(|_| part.is_optional && rolls_back_savepoints(gtid)) {
+                // The application believes that the part is undone, so a commit with its writes is wrong (T29).
+                Some(call) => {
+                    let work = SavepointWork::Call(call);
+                    scope.part.borrow_mut().on_savepoint_rollback(work);
+                    state.count("savepoint rolled back");
+                }
+                None => legs.extend(part.work.legs()),
+            }
         }
     }
     legs.retain(|leg| leg.delta().is_some());
