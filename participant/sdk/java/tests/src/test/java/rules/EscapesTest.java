@@ -9,17 +9,31 @@ import example.synod.Synod;
 import example.synod.Transaction;
 import example.synod.UsageException;
 import example.synod.spring.SynodTransactional;
-import jakarta.annotation.Resource;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.time.Duration;
+import java.time.Instant;
 import java.util.List;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Executor;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.concurrent.ForkJoinPool;
+import java.util.concurrent.PriorityBlockingQueue;
+import java.util.concurrent.ScheduledExecutorService;
+import java.util.concurrent.ThreadPoolExecutor;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Consumer;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.beans.factory.annotation.Qualifier;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
@@ -28,14 +42,16 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 import org.springframework.core.task.SimpleAsyncTaskExecutor;
 import org.springframework.jdbc.core.JdbcTemplate;
-import org.springframework.jdbc.datasource.DataSourceTransactionManager;
-import org.springframework.orm.jpa.JpaTransactionManager;
+import org.springframework.scheduling.TaskScheduler;
 import org.springframework.scheduling.annotation.Async;
 import org.springframework.scheduling.annotation.AsyncConfigurer;
 import org.springframework.scheduling.annotation.EnableAsync;
+import org.springframework.scheduling.concurrent.ConcurrentTaskScheduler;
+import org.springframework.scheduling.concurrent.SimpleAsyncTaskScheduler;
 import org.springframework.scheduling.concurrent.ThreadPoolTaskExecutor;
+import org.springframework.scheduling.concurrent.ThreadPoolTaskScheduler;
+import org.springframework.scheduling.support.PeriodicTrigger;
 import org.springframework.test.annotation.DirtiesContext;
-import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.support.TransactionTemplate;
@@ -67,6 +83,12 @@ class EscapesTest {
     @Qualifier("workers")
     Executor workers;
 
+    @Autowired
+    BeanFactory beans;
+
+    @Autowired
+    TransactionTemplate local;
+
     @EnableAutoConfiguration
     @EnableAsync
     @Import(Tasks.class)
@@ -85,6 +107,51 @@ class EscapesTest {
                 return task;
             });
             return executor;
+        }
+
+        @Bean
+        Executor lambda() {
+            return task -> new Thread(task).start();
+        }
+
+        @Bean
+        ExecutorService singleThread() {
+            return Executors.newSingleThreadExecutor();
+        }
+
+        @Bean
+        ThreadPoolExecutor threadPool() {
+            return (ThreadPoolExecutor) Executors.newFixedThreadPool(1);
+        }
+
+        @Bean
+        ForkJoinPool forkJoin() {
+            return new ForkJoinPool(1);
+        }
+
+        @Bean
+        ScheduledExecutorService timer() {
+            return Executors.newScheduledThreadPool(1);
+        }
+
+        @Bean
+        ThreadPoolExecutor ordered() {
+            return new ThreadPoolExecutor(0, 1, 1, TimeUnit.SECONDS, new PriorityBlockingQueue<>());
+        }
+
+        @Bean
+        ThreadPoolTaskScheduler poolScheduler() {
+            return new ThreadPoolTaskScheduler();
+        }
+
+        @Bean
+        SimpleAsyncTaskScheduler simpleScheduler() {
+            return new SimpleAsyncTaskScheduler();
+        }
+
+        @Bean
+        ConcurrentTaskScheduler concurrentScheduler() {
+            return new ConcurrentTaskScheduler(timer());
         }
 
         /** This executor is not a bean. */
@@ -132,6 +199,83 @@ class EscapesTest {
                 .exceptionally(error -> null)
                 .join());
         assertThat(DECORATED_COUNT).hasValue(decoratedCount + 2);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"lambda", "singleThread", "threadPool", "forkJoin", "timer", "poolScheduler"})
+    void taskOfAnyExecutorBeanFailsItsSubmitter(String name) {
+        assertTaskEscapes(beans.getBean(name, Executor.class)::execute);
+    }
+
+    @Test
+    void everyWayToSubmitATaskOnceIsGuarded() {
+        ThreadPoolExecutor pool = beans.getBean("threadPool", ThreadPoolExecutor.class);
+        assertTaskEscapes(pool::submit);
+        assertTaskEscapes(task -> pool.submit(Executors.callable(task)));
+        assertTaskEscapes(
+                task -> beans.getBean(ScheduledExecutorService.class).schedule(task, 1, TimeUnit.MILLISECONDS));
+        List<Callable<Integer>> inserts = List.of(() -> db.update(INSERT, 1));
+        assertThatThrownBy(() -> synod.transaction(() -> pool.invokeAll(inserts)))
+                .isInstanceOf(UsageException.class);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"poolScheduler", "simpleScheduler", "concurrentScheduler"})
+    void scheduledTaskFailsItsSubmitterUnlessItRecurs(String name) throws Exception {
+        TaskScheduler scheduler = beans.getBean(name, TaskScheduler.class);
+        assertTaskEscapes(task -> scheduler.schedule(task, Instant.now()));
+
+        var runs = new CountDownLatch(2);
+        Runnable recurring = () -> {
+            db.update(INSERT, 1);
+            runs.countDown();
+        };
+        Duration period = Duration.ofHours(1);
+        synod.transaction(() -> {
+            var atFixedRate = scheduler.scheduleAtFixedRate(recurring, period);
+            var triggered = scheduler.schedule(recurring, new PeriodicTrigger(period));
+            assertThat(runs.await(1, TimeUnit.MINUTES)).isTrue();
+            atFixedRate.cancel(false);
+            return triggered.cancel(false);
+        });
+    }
+
+    record RankedTask(int rank) implements Runnable, Comparable<RankedTask> {
+        @Override
+        public void run() {}
+
+        @Override
+        public int compareTo(RankedTask other) {
+            return Integer.compare(rank, other.rank);
+        }
+    }
+
+    @Test
+    void queueWithPrioritiesCanCompareItsTasks() {
+        synod.transaction(() -> {
+            beans.getBean("ordered", Executor.class).execute(new RankedTask(1));
+            return null;
+        });
+    }
+
+    @Test
+    void noScopeBeginsInATaskWhileItsSubmittersLocalTransactionIsOpen() {
+        var hasEnded = new CompletableFuture<Void>();
+        CompletableFuture<Void> late = local.execute(status -> {
+            submit(() -> assertEnclosed(synod)).join();
+            assertThatThrownBy(() -> tasks.insertGlobally(1).join()).hasCauseInstanceOf(UsageException.class);
+            submit(() -> synod.outside(() -> synod.transaction(() -> null))).join();
+            synod.outside(() -> tasks.insertGlobally(3).join());
+            return submit(() -> {
+                hasEnded.join();
+                synod.transaction(() -> db.update(INSERT, 5));
+            });
+        });
+        local.executeWithoutResult(status -> {
+            hasEnded.complete(null);
+            late.join();
+        });
+        assertThat(rows()).containsExactly(3, 4, 5);
     }
 
     @Test
@@ -212,51 +356,14 @@ class EscapesTest {
         }
     }
 
-    record JdbcUser(DataSourceTransactionManager manager) {}
-
-    record JpaUser(JpaTransactionManager manager) {}
-
-    static class NamedUser {
-        @Resource
-        DataSourceTransactionManager transactionManager;
-    }
-
-    @Test
-    void transactionManagerCanBeInjectedByItsClass() {
-        Boot.with("")
-                .withBean(JdbcUser.class)
-                .withBean(NamedUser.class)
-                .withBean(DataSource.class, () -> Databases.pool(URL))
-                .run(started -> {
-                    DataSourceTransactionManager manager = started.getBean(JdbcUser.class).manager;
-                    assertThat(started.getBean(NamedUser.class).transactionManager)
-                            .isSameAs(manager);
-                    assertThat(started.getBean(DataSourceTransactionManager.class))
-                            .isSameAs(manager);
-
-                    var jdbc = started.getBean(JdbcTemplate.class);
-                    var byClass = new TransactionTemplate(manager);
-                    var byInterface = new TransactionTemplate(started.getBean(PlatformTransactionManager.class));
-                    Synod client = started.getBean(Synod.class);
-                    byClass.execute(status -> jdbc.update(INSERT, 1));
-                    client.transaction(
-                            () -> byInterface.execute(outer -> byClass.execute(inner -> jdbc.update(INSERT, 2))));
-                    assertThatThrownBy(
-                                    () -> client.transaction(() -> byClass.execute(status -> jdbc.update(INSERT, 3))))
-                            .hasMessageContaining("as PlatformTransactionManager");
-                });
-        assertThat(rows()).containsExactly(1, 2);
-
-        Boot.with("jpa")
-                .withBean(JpaUser.class)
-                .withBean(DataSource.class, () -> Databases.pool(URL))
-                .run(started -> assertThat(
-                                started.getBean(JpaUser.class).manager.getDataSource())
-                        .isNotNull());
-    }
-
     private CompletableFuture<Void> submit(Runnable task) {
         return CompletableFuture.runAsync(task, workers);
+    }
+
+    private void assertTaskEscapes(Consumer<Runnable> executor) {
+        assertEscapes(() -> CompletableFuture.runAsync(() -> db.update(INSERT, 1), executor::accept)
+                .exceptionally(error -> null)
+                .join());
     }
 
     private void assertEscapes(Runnable work) {

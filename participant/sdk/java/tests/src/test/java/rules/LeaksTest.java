@@ -20,11 +20,13 @@ import java.util.Collections;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.function.UnaryOperator;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.SingleConnectionDataSource;
 
 /** No value becomes SQL, and no private text reaches timelines or the public. */
 @NeedsMySql
@@ -88,16 +90,41 @@ class LeaksTest {
     }
 
     @Test
-    void messageQuotesNeitherADatabaseNorAPath() throws Exception {
+    void retryableErrorDoesNotQuoteADatabase() throws Exception {
         SQLException cause = new SQLException("Duplicate entry '4242'", "23000", 1062);
         assertThat(reportedError(throwing(new RetryableException(cause.toString(), cause)))
                         .path("message")
                         .asText())
                 .isEqualTo("a database reported the error 1062");
-        assertThat(reportedError(throwing(new Exception("POST http://cards/4242?cvc=1 failed")))
-                        .path("message")
-                        .asText())
-                .isEqualTo("java.lang.Exception: POST http://cards/... failed");
+    }
+
+    @Test
+    void applicationsOwnWordsAreReportedWithoutTheDatabases() throws Exception {
+        assertThat(ownMessageOf(error -> new Exception("card declined", error)))
+                .isEqualTo("java.lang.Exception: card declined");
+        assertThat(ownMessageOf(error -> new Exception("card declined: " + error, error)))
+                .isEqualTo("java.lang.Exception: card declined");
+        assertThat(ownMessageOf(error ->
+                        new Exception("card declined: " + error.getCause().getMessage())))
+                .isEqualTo("java.lang.Exception: card declined");
+        assertThat(ownMessageOf(error -> new Exception(error.getMessage()))).doesNotContain("4242");
+        assertThat(ownMessageOf(error -> error)).isEmpty();
+    }
+
+    /** Returns the field {@code own_message} after the work has replaced an exception of Spring's. */
+    private static String ownMessageOf(UnaryOperator<Exception> replace) throws Exception {
+        try (RegisteredPool pool = Synod.register(Databases.pool(POSTGRES_URL), "postgresql")) {
+            JsonNode error = reportedError(() -> {
+                try {
+                    var jdbc = new JdbcTemplate(new SingleConnectionDataSource(pool.enlist(), true));
+                    return jdbc.queryForList("SELECT 'card 4242'::int");
+                } catch (RuntimeException cause) {
+                    throw replace.apply(cause);
+                }
+            });
+            assertThat(error.path("code").asText()).isEqualTo("22P02");
+            return error.path("own_message").asText("");
+        }
     }
 
     @Test

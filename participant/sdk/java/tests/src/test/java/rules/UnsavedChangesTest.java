@@ -8,6 +8,7 @@ import entities.Baskets;
 import example.synod.Synod;
 import example.synod.UsageException;
 import jakarta.persistence.EntityManager;
+import jakarta.persistence.EntityManagerFactory;
 import java.util.function.Consumer;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.BeforeEach;
@@ -18,8 +19,11 @@ import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
 import org.springframework.boot.test.context.SpringBootTest;
 import org.springframework.context.annotation.Bean;
 import org.springframework.data.jpa.repository.config.EnableJpaRepositories;
+import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
 import org.springframework.test.annotation.DirtiesContext;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
 
 /** Without {@code @Transactional}, a changed entity is written or fails the scope. */
@@ -103,6 +107,40 @@ class UnsavedChangesTest {
             baskets.deleteById(basket.id);
         });
         assertThat(baskets.count()).isZero();
+    }
+
+    @Test
+    void changeToAnEntityOfOpenInViewFailsTheScope() {
+        inView(basket -> assertRejected("Basket.status", same -> basket.status = "paid"));
+        inView(basket -> assertRejected("Basket.items", same -> basket.items.add("bolt")));
+    }
+
+    @Test
+    void entityOfOpenInViewMayBeSavedInAnyWay() {
+        var alone = new TransactionTemplate(local.getTransactionManager());
+        alone.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+        inView(basket -> {
+            basket.status = "changed earlier";
+            commit(same -> {});
+            commit(same -> local.executeWithoutResult(status -> basket.items.add("bolt")));
+            commit(same -> alone.executeWithoutResult(status -> basket.status = "seen"));
+            commit(same -> {
+                basket.status = "paid";
+                baskets.save(basket);
+            });
+        });
+        assertThat(load().status).isEqualTo("paid");
+    }
+
+    /** Does what open-in-view does for a request, and loads the basket. */
+    private void inView(Consumer<Basket> request) {
+        EntityManagerFactory factory = entities.getEntityManagerFactory();
+        try (EntityManager session = factory.createEntityManager()) {
+            TransactionSynchronizationManager.bindResource(factory, new EntityManagerHolder(session));
+            request.accept(load());
+        } finally {
+            TransactionSynchronizationManager.unbindResource(factory);
+        }
     }
 
     private Basket load() {

@@ -114,6 +114,10 @@ final class Branch {
     /** Returns the connection, after running the {@code begin} script on it if that has not happened yet. */
     Connection enlist(int level) throws SQLException {
         if (state == State.ENLISTED) return requireIsolation(level);
+        return scope.enlistments.inOrder(() -> begin(level));
+    }
+
+    private Connection begin(int level) throws SQLException {
         long timeoutMs = scope.remainingMs();
         try {
             // A branch that the agent will reject must not wait for a connection, since its callers may hold them all.

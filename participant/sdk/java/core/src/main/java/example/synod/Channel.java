@@ -12,7 +12,6 @@ import java.sql.SQLTransientConnectionException;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Objects;
-import java.util.regex.Pattern;
 import java.util.stream.Stream;
 
 /** A connection to the agent. {@code participant/sdk/protocol.md} specifies what it carries. */
@@ -24,9 +23,6 @@ abstract class Channel {
 
     /** Limits the search through the causes of an exception, which may form a cycle. */
     static final int MAX_CAUSES = 16;
-
-    /** HTTP clients quote a request's URL, whose path and query may hold personal data. A link to the manual is kept. */
-    private static final Pattern URL_PATH = Pattern.compile("(https?://[^\\s/\"]+)/(?![^\\s\"]*\\.md\\b)[^\\s\"\\]]+");
 
     /** The protocol's encoding must not depend on the application's settings. */
     static final JsonCodec JSON = JsonCodec.standard();
@@ -76,7 +72,7 @@ abstract class Channel {
     }
 
     /** Returns an error as the agent takes it. The agent classifies a database's codes. */
-    static Map<String, Object> describe(Throwable error) {
+    static Map<String, Object> describe(Throwable error, DatabaseErrors seen) {
         if (error == null) return null;
         Throwable shown = error;
         boolean retryable = false;
@@ -99,13 +95,15 @@ abstract class Channel {
                 retryable |= isConnectionError(sql);
             }
         }
-        // The other lines may hold SQL parameters, which operators must not see.
-        String summary = DatabaseErrors.firstLineOf(DatabaseErrors.messageOf(shown));
-        summary = URL_PATH.matcher(summary).replaceAll("$1/...");
-        // The agent rejects half a surrogate pair.
-        summary =
-                new String(summary.substring(0, Math.min(summary.length(), 500)).getBytes(UTF_8), UTF_8);
+        SQLException copied = code == null ? seen.quotedBy(error) : null;
+        if (copied != null) {
+            code = DatabaseErrors.codeOf(copied);
+            names = DatabaseErrors.namesIn(copied);
+        }
+        String summary = summaryOf(DatabaseErrors.messageOf(shown));
         Map<String, Object> described = new HashMap<>(Map.of("message", summary, "retryable", retryable));
+        String ownMessage = code == null ? null : seen.ownMessageOf(error);
+        if (ownMessage != null) described.put("own_message", summaryOf(ownMessage));
         described.put("permanent", permanent);
         described.put("code", code);
         described.putAll(names);
@@ -113,6 +111,13 @@ abstract class Channel {
             described.put("overloaded", true);
         }
         return described;
+    }
+
+    private static String summaryOf(String message) {
+        // The other lines may hold SQL parameters, which operators must not see.
+        String line = DatabaseErrors.firstLineOf(message);
+        // The agent rejects half a surrogate pair.
+        return new String(line.substring(0, Math.min(line.length(), 500)).getBytes(UTF_8), UTF_8);
     }
 
     /** Returns whether a request has failed because no connection could be opened. */

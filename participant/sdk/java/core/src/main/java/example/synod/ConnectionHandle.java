@@ -112,8 +112,7 @@ final class ConnectionHandle implements InvocationHandler {
         } else if (!hasOnlyRead()) {
             throw scope.reject(
                     "the work called commit on an enlisted connection, which Synod commits when the work returns; "
-                            + "remove the local transaction, or use Synod.outside for work that must commit alone; "
-                            + "in Spring, inject a transaction manager as PlatformTransactionManager, and not by its class");
+                            + "remove the local transaction, or use Synod.outside for work that must commit alone");
         }
     }
 
@@ -192,15 +191,21 @@ final class ConnectionHandle implements InvocationHandler {
         // This renews the network timeout.
         branch.borrow();
         if (target instanceof Statement statement) Branch.drain(statement);
+        scope.enlistments.beforeStatement(branch);
         branch.select(selection);
-        branch.hasStatements = true;
         scope.savepoints.beforeStatement(branch, sql);
         if (!readOnly) {
             statementCount++;
             branch.statementCount++;
             if (!autoCommit) scope.uncommittedHandles.add(this);
         }
-        Object result = JdbcProxies.call(target, method, arguments);
+        Object result;
+        try {
+            result = JdbcProxies.call(target, method, arguments);
+        } catch (SQLException error) {
+            scope.databaseErrors.remember(sql, error);
+            throw error;
+        }
         scope.savepoints.afterStatement(branch, sql);
         // Only the result of `execute` shows whether its statement has written.
         boolean hasUpdateCount = Boolean.FALSE.equals(result);

@@ -4,6 +4,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.locks.ReentrantLock;
 
 /**
  * Hands out the scripts of a scope's branches, and records for the agent which were taken. Another thread may begin a
@@ -21,6 +22,9 @@ final class Enlistments {
     private final Map<String, Enlistment> byDatabase = new HashMap<>();
     /** The databases on which the agent is known to reject a branch. */
     private volatile List<String> rejected;
+
+    /** Keeps enlistments and statements apart from a request for a lock, which another thread may send. */
+    private final ReentrantLock ordering = new ReentrantLock(true);
 
     private boolean hasCalled;
 
@@ -74,7 +78,23 @@ final class Enlistments {
 
     /** Sends {@code lock} with the branches that precede it, whose snapshots could hide the previous holder's writes. */
     Reply sendLock(Request lock) {
-        return scope.exclusively(() -> scope.request(lock.with("branches", report(true))));
+        return inOrder(() -> scope.exclusively(() -> scope.request(lock.with("branches", report(true)))));
+    }
+
+    /** Waits for a lock that is being taken, and records that a later one would follow this statement. */
+    void beforeStatement(Branch branch) {
+        inOrder(() -> branch.hasStatements = true);
+        scope.checkOpen();
+    }
+
+    /** Runs an enlistment, or another action that must wholly precede or follow each lock. */
+    <T, E extends Throwable> T inOrder(Work<T, E> action) throws E {
+        ordering.lock();
+        try {
+            return action.run();
+        } finally {
+            ordering.unlock();
+        }
     }
 
     /** Returns the field {@code branches} of a request, or null if the agent expects none. */

@@ -74,7 +74,7 @@ public final class IncomingCall {
         boolean isRefusal = claimsSuccess && failure != null;
 
         if (status == 502 || status == 503) {
-            failure = new RetryableException((String) Channel.describe(failure).get("message"), failure);
+            failure = new RetryableException((String) scope.describe(failure).get("message"), failure);
         }
         boolean isRepeatedByProxies = SynodException.isRepeatedByProxies(status);
 

@@ -33,6 +33,16 @@ final class LocalConnection implements InvocationHandler {
     /** The thread that has last used the open local transaction, or null if there is none. */
     private volatile Thread transactionUser;
 
+    /** Tells the connection's transactions apart. Only the thread that uses the connection writes it. */
+    private volatile long endedCount;
+
+    /** A local transaction of this connection, as a task on another thread sees it. */
+    record OpenTransaction(LocalConnection connection, long number) {
+        boolean isOpen() {
+            return connection.endedCount == number && connection.hasTransactionOf(connection.transactionUser);
+        }
+    }
+
     private LocalConnection(RegisteredPool pool, Connection connection) {
         this.pool = pool;
         this.connection = connection;
@@ -71,6 +81,10 @@ final class LocalConnection implements InvocationHandler {
         isSignificant = isSignificant || unexamined.stream().anyMatch(Sql::mayWrite);
         unexamined.clear();
         return isSignificant;
+    }
+
+    OpenTransaction currentTransaction() {
+        return new OpenTransaction(this, endedCount);
     }
 
     boolean hasTransactionOf(Thread thread) {
@@ -119,6 +133,7 @@ final class LocalConnection implements InvocationHandler {
 
     private void endTransaction() {
         if (transactionUser == null) return;
+        endedCount++;
         transactionUser = null;
         isSignificant = false;
         unexamined.clear();

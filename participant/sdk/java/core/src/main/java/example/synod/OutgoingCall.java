@@ -71,7 +71,7 @@ public final class OutgoingCall {
     public void fail(Throwable error, boolean isRetryable, String votes) {
         identifyBy(error);
         Throwable reported = isRetryable ? new RetryableException(error.toString(), error) : error;
-        Map<String, Object> described = Channel.describe(reported);
+        Map<String, Object> described = scope.describe(reported);
         described.put("unsent", Channel.isUnsent(error));
         try {
             scope.request(new Request("result")

@@ -53,6 +53,7 @@ public final class Scope {
     final Map<Throwable, String> failedCalls = Collections.synchronizedMap(new IdentityHashMap<>());
 
     final Savepoints savepoints = new Savepoints(this);
+    final DatabaseErrors databaseErrors = new DatabaseErrors();
 
     /** Only an initiator and a callee have one. */
     volatile String gtid;
@@ -130,15 +131,16 @@ public final class Scope {
         this.traceHeaders = traceHeaders;
         StandIn standIn = StandIn.current();
         Runnable resumeTest = standIn == null ? () -> {} : standIn.beforeScope();
-        // A task that begins a scope of its own is independent of its submitter.
-        Runnable restoreSubmitter = ThreadState.get().replaceSubmitter(null);
+        // A task that begins a scope of its own is independent of its submitter's scope.
+        ThreadState thread = ThreadState.get();
+        Runnable restoreSubmitter = thread.replaceSubmitter(null, thread.enclosingTransactions());
         this.resumeThread = () -> {
             restoreSubmitter.run();
             resumeTest.run();
         };
         try {
             synod.framework.beforeScope();
-            ThreadState.get().checkNoLocalTransaction();
+            thread.checkNoLocalTransaction();
             this.completion = synod.listener.beforeScope(kind, name, traceHeaders);
         } catch (RuntimeException | Error error) {
             resumeThread.run();
@@ -274,7 +276,9 @@ public final class Scope {
         mayBlockOthers = kind == Kind.CALLEE;
         enlistments = new Enlistments(this, opening);
         deadlineNs = System.nanoTime() + opening.get("timeout_ms").asLong() * 1_000_000;
-        if (kind != Kind.STEP) ThreadState.get().current = this;
+        if (kind == Kind.STEP) return;
+        ThreadState.get().current = this;
+        synod.framework.beforeWork(this);
     }
 
     /** Leaves a barrier's scope that the agent did not open, because the request is done. */
@@ -288,14 +292,14 @@ public final class Scope {
 
     /** Like {@link #fail}. The agent learns that a retry may succeed even if the work replaces the error. */
     void failToGetSlot(AbortedException cause) {
-        if (failure == null && cause instanceof RetryableException) enlistFailure = Channel.describe(cause);
+        if (failure == null && cause instanceof RetryableException) enlistFailure = describe(cause);
         fail(cause);
     }
 
     /** Like {@link #fail}, for a branch that has not begun within {@code timeoutMs}, the time that was left. */
     void failToEnlist(Throwable cause, long timeoutMs) {
         if (failure == null) {
-            enlistFailure = Channel.describe(cause);
+            enlistFailure = describe(cause);
             enlistFailure.put("enlist_timeout_ms", Math.max(timeoutMs, 1));
         }
         fail(cause);
@@ -341,6 +345,10 @@ public final class Scope {
     /** Takes the connection of a branch from its pool. */
     Connection checkOut(RegisteredPool pool, PoolWait wait) throws SQLException {
         return channel instanceof StandInChannel local ? local.session.borrow(pool, pool.original) : wait.checkOut();
+    }
+
+    Map<String, Object> describe(Throwable error) {
+        return Channel.describe(error, databaseErrors);
     }
 
     long remainingMs() {
@@ -609,7 +617,7 @@ public final class Scope {
     private Request endRequest() {
         return new Request("end")
                 .with("branches", enlistments.report())
-                .with("error", enlistFailure != null ? enlistFailure : Channel.describe(failure))
+                .with("error", enlistFailure != null ? enlistFailure : describe(failure))
                 .with("undone", gtid == null ? null : savepoints.report())
                 .with("hooks", holdsHookSlot && failure == null ? true : null);
     }

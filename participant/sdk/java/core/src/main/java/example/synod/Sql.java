@@ -1,7 +1,9 @@
 package example.synod;
 
+import java.util.List;
 import java.util.Locale;
 import java.util.Set;
+import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
 
@@ -16,22 +18,34 @@ final class Sql {
     private static final Pattern ENDS_TRANSACTION = Pattern.compile(
             "\\s*(COMMIT\\b|(END|ROLLBACK|ABORT)(\\s+(WORK|TRANSACTION))?\\s*($|;))", Pattern.CASE_INSENSITIVE);
 
-    private static final Pattern QUOTED = Pattern.compile("'[^']*+'|\"[^\"]*+\"|`[^`]*+`");
-    private static final Pattern COMMENT = Pattern.compile("--\\s[^\\n]*+|/\\*.*?\\*/", Pattern.DOTALL);
+    private static final Pattern QUOTED_OR_COMMENT = Pattern.compile(
+            "(?<quoted>'[^']*+'|\"[^\"]*+\"|`[^`]*+`)|--\\s[^\\n]*+|/\\*(?<executable>M?!)?.*?\\*/", Pattern.DOTALL);
     private static final Pattern ROW_LOCK = Pattern.compile("\\bfor\\s+(no\\s+key\\s+)?update\\b");
-    private static final Pattern READING_COMMAND =
-            Pattern.compile("[\\s(]*(select|with|values|table|show|set|savepoint|release|rollback|$)");
+    private static final Pattern READING_COMMAND = Pattern.compile(
+            "[\\s(]*(select|with|values|table|show|set(?!\\s+statement\\b)|explain|savepoint|release|rollback|$)");
     private static final Pattern WRITING_KEYWORD = Pattern.compile("\\b(insert|update|delete|merge|into)\\b");
-    private static final Pattern CALL = Pattern.compile("\\b(\\w++)\\s*\\(");
+    /** A name before a parenthesis. After {@code AS}, it is an alias with its columns, or a type. */
+    private static final Pattern CALL = Pattern.compile(
+            "(?<alias>\\bas\\s++)?\\b(?:(?<schema>[\\w$]++)\\s*+\\.\\s*+)?(?<name>[\\w$]++)\\s*+\\(",
+            Pattern.UNICODE_CHARACTER_CLASS);
 
-    /** The keywords, types and built-in functions that precede a parenthesis in ordinary queries. */
-    private static final Set<String> READING_CALLS = Set.of("""
-            select from join on using where and or not in exists any all some as by having over filter values distinct
-            union except intersect lateral when then else between like limit offset row array cast convert char varchar
-            decimal numeric count sum min max avg coalesce nullif ifnull if greatest least abs round floor ceil lower
-            upper length trim concat substring now date date_trunc extract unnest row_number rank array_agg string_agg
-            group_concat json_agg jsonb_agg json_build_object jsonb_build_object json_build_array row_to_json to_json
-            to_jsonb json_extract""".split("\\s+"));
+    /** The keywords, types and built-in functions that change no rows, from {@code participant/sdk/statements.json}. */
+    static final Set<String> READING_CALLS = Set.of("""
+            abs against age all and any array array_agg array_length array_position array_to_string as avg between
+            bool_and bool_or by cardinality cast ceil char char_length clock_timestamp coalesce concat concat_ws
+            connection_id convert convert_tz count curdate currval curtime database date date_add date_format
+            date_part date_sub date_trunc datediff decimal decode dense_rank distinct else encode except exists
+            explain extract filter first_value floor format found_rows from from_unixtime generate_series get_lock
+            greatest group group_concat hashtext having hex if ifnull ilike in index intersect join lag
+            last_insert_id lastval lateral lead least left length like limit lower make_date make_interval match
+            materialized max md5 min mod nextval not now nullif numeric offset on or over position power rand random
+            rank release_lock replace right round row row_count row_number row_to_json select set set_config sha2
+            sha256 sleep some split_part sqrt string_agg string_to_array substr substring sum sysdate then timestamp
+            timestampdiff timezone trim trunc union unix_timestamp unnest upper using values varchar version when
+            where""".split("\\s+"));
+
+    static final List<String> READING_PREFIXES = List.of(
+            "current_", "gen_random_", "json_", "jsonb_", "pg_", "regexp_", "st_", "to_", "txid_", "utc_", "uuid");
 
     private Sql() {}
 
@@ -58,12 +72,26 @@ final class Sql {
      */
     static boolean mayWrite(String sql) {
         if (sql == null) return true;
-        String code =
-                COMMENT.matcher(QUOTED.matcher(sql).replaceAll(" quoted ")).replaceAll(" ");
+        Matcher skipped = QUOTED_OR_COMMENT.matcher(sql);
+        StringBuilder stripped = new StringBuilder();
+        while (skipped.find()) {
+            if (skipped.group("executable") != null) return true;
+            skipped.appendReplacement(stripped, skipped.group("quoted") == null ? " " : " quoted ");
+        }
+        String code = skipped.appendTail(stripped).toString();
         code = ROW_LOCK.matcher(code.toLowerCase(Locale.ROOT)).replaceAll(" ");
         boolean isQuery = Stream.of(code.split(";"))
                 .allMatch(part -> READING_COMMAND.matcher(part).lookingAt());
         if (!isQuery || WRITING_KEYWORD.matcher(code).find()) return true;
-        return CALL.matcher(code).results().anyMatch(call -> !READING_CALLS.contains(call.group(1)));
+        Matcher call = CALL.matcher(code);
+        while (call.find()) {
+            if (call.group("alias") == null && !onlyReads(call.group("schema"), call.group("name"))) return true;
+        }
+        return false;
+    }
+
+    private static boolean onlyReads(String schema, String function) {
+        if (schema != null && !schema.equals("pg_catalog")) return false;
+        return READING_CALLS.contains(function) || READING_PREFIXES.stream().anyMatch(function::startsWith);
     }
 }

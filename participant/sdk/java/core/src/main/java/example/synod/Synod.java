@@ -12,6 +12,7 @@ import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.concurrent.Callable;
 import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
 import javax.net.ssl.SSLContext;
@@ -205,20 +206,43 @@ public final class Synod implements AutoCloseable {
     /**
      * Guards a task that the calling code is about to submit to an executor. If this thread has a transaction or handler,
      * the task cannot use a registered pool, except in {@link #outside} or in a transaction of its own. An attempt fails
-     * the task, and also the transaction if that is still open. The starter does this for Spring's executors.
+     * the task, and also the transaction if that is still open. If this thread has a local transaction, the task cannot
+     * begin a global one until that has ended. The starter does this for executors and schedulers that are beans.
      */
     public static Runnable guardTask(Runnable task) {
-        Scope current = Scope.current();
-        Scope submitter = current != null ? current : ThreadState.get().submitter;
-        if (submitter == null) return task;
+        Supplier<Runnable> enter = captureSubmitter();
+        if (enter == null) return task;
         return () -> {
-            Runnable restore = ThreadState.get().replaceSubmitter(submitter);
+            Runnable leave = enter.get();
             try {
                 task.run();
             } finally {
-                restore.run();
+                leave.run();
             }
         };
+    }
+
+    /** Like {@link #guardTask}, for a task with a result. */
+    public static <T> Callable<T> guardCallable(Callable<T> task) {
+        Supplier<Runnable> enter = captureSubmitter();
+        if (enter == null) return task;
+        return () -> {
+            Runnable leave = enter.get();
+            try {
+                return task.call();
+            } finally {
+                leave.run();
+            }
+        };
+    }
+
+    /** Returns what passes this thread's scope and local transactions to a task's thread, or null if it has neither. */
+    private static Supplier<Runnable> captureSubmitter() {
+        Scope current = Scope.current();
+        Scope submitter = current != null ? current : ThreadState.get().submitter;
+        var transactions = ThreadState.get().enclosingTransactions();
+        if (submitter == null && transactions.isEmpty()) return null;
+        return () -> ThreadState.get().replaceSubmitter(submitter, transactions);
     }
 
     /**

@@ -1,9 +1,12 @@
 package example.synod;
 
+import example.synod.LocalConnection.OpenTransaction;
 import java.util.ArrayDeque;
+import java.util.ArrayList;
 import java.util.Deque;
 import java.util.HashMap;
 import java.util.HashSet;
+import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.stream.Stream;
@@ -21,6 +24,9 @@ final class ThreadState {
     Scope submitter;
     /** The connections on which the thread's present work has begun a local transaction. */
     Set<LocalConnection> localTransactions = new HashSet<>();
+
+    /** The local transactions in which the thread's present task was submitted. */
+    private List<OpenTransaction> inherited = List.of();
 
     private Map<RegisteredPool, Scope> pins = Map.of();
     /** The framework's check reads the current scope itself. */
@@ -57,7 +63,7 @@ final class ThreadState {
     Runnable suspend() {
         Scope scope = current;
         Set<LocalConnection> enclosing = localTransactions;
-        Runnable restoreSubmitter = replaceSubmitter(null);
+        Runnable restoreSubmitter = replaceSubmitter(null, List.of());
         localTransactions = new HashSet<>();
         if (scope != null) suspended.push(scope);
         current = null;
@@ -68,11 +74,16 @@ final class ThreadState {
         };
     }
 
-    /** Sets the submitter until the result is run. */
-    Runnable replaceSubmitter(Scope replacement) {
+    /** Sets the submitter and its local transactions until the result is run. */
+    Runnable replaceSubmitter(Scope replacement, List<OpenTransaction> transactions) {
         Scope previous = submitter;
+        List<OpenTransaction> previousTransactions = inherited;
         submitter = replacement;
-        return () -> submitter = previous;
+        inherited = transactions;
+        return () -> {
+            submitter = previous;
+            inherited = previousTransactions;
+        };
     }
 
     /** Throws, and fails the submitter, if the thread runs a task that a scope has submitted. */
@@ -85,17 +96,28 @@ final class ThreadState {
                         + "; see https://synod.example/blob/main/coordinator/docs/develop/java/mistakes.md#working-on-another-thread");
     }
 
-    /** Throws if the thread's present work is inside a local transaction, whose rollback could not undo a scope. */
-    void checkNoLocalTransaction() {
+    /** Returns the open local transactions around the thread's present work that are explicit, or have written. */
+    List<OpenTransaction> enclosingTransactions() {
+        if (inherited.isEmpty() && localTransactions.isEmpty()) return List.of();
+        List<OpenTransaction> enclosing = new ArrayList<>(inherited);
+        enclosing.removeIf(transaction -> !transaction.isOpen());
         localTransactions.removeIf(connection -> !connection.hasTransactionOf(Thread.currentThread()));
         StandIn standIn = StandIn.current();
         for (LocalConnection connection : localTransactions) {
             boolean belongsToTest = standIn != null && standIn.isRedirected(connection.pool);
-            if (belongsToTest || !connection.isSignificant()) continue;
-            throw new UsageException("a global transaction cannot begin inside a local one, which this thread has on "
-                    + connection.pool + "; commit that first, or move its work into the global transaction"
-                    + "; see https://synod.example/blob/main/coordinator/docs/develop/java/jdbc.md#nesting");
+            if (!belongsToTest && connection.isSignificant()) enclosing.add(connection.currentTransaction());
         }
+        return enclosing;
+    }
+
+    /** Throws if the thread's present work is inside a local transaction, whose rollback could not undo a scope. */
+    void checkNoLocalTransaction() {
+        List<OpenTransaction> enclosing = enclosingTransactions();
+        if (enclosing.isEmpty()) return;
+        throw new UsageException("a global transaction cannot begin inside a local one, which this thread or the "
+                + "submitter of its task has on " + enclosing.get(0).connection().pool + "; commit that first, or move "
+                + "its work into the global transaction, or use Synod.outside if the two are independent"
+                + "; see https://synod.example/blob/main/coordinator/docs/develop/java/jdbc.md#nesting");
     }
 
     Runnable pin(RegisteredPool pool) {

@@ -40,6 +40,9 @@ public interface TransactionFramework {
     /** Runs before a scope opens. It throws if the thread has a local transaction. */
     default void beforeScope() {}
 
+    /** Runs when a scope has become the thread's current one. It must not throw. */
+    default void beforeWork(Scope scope) {}
+
     /**
      * Runs when the work has returned or thrown. It rolls back local transactions that are still open, and then fails
      * the scope.

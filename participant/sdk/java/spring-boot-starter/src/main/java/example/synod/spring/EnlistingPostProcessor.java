@@ -9,12 +9,12 @@ import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.aop.support.AbstractPointcutAdvisor;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.config.BeanPostProcessor;
-import org.springframework.beans.factory.support.DefaultListableBeanFactory;
 import org.springframework.cache.interceptor.CacheInterceptor;
 import org.springframework.core.Ordered;
 import org.springframework.jdbc.datasource.DataSourceTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.interceptor.TransactionAspectSupport;
+import org.springframework.transaction.support.AbstractPlatformTransactionManager;
 import org.springframework.util.ClassUtils;
 
 /** Registers the data sources, and adapts Spring's transaction managers, executors, rollback rules and cache annotations. */
@@ -28,13 +28,10 @@ final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
     volatile boolean hasCache;
 
     private final BeanFactory beans;
-    private final OriginalManagers originalManagers;
 
-    EnlistingPostProcessor(DefaultListableBeanFactory beans, DataSources dataSources) {
+    EnlistingPostProcessor(BeanFactory beans, DataSources dataSources) {
         this.beans = beans;
         this.dataSources = dataSources;
-        this.originalManagers = new OriginalManagers(beans);
-        originalManagers.install();
     }
 
     /** Runs before other decorators, so that it sees the pool itself. */
@@ -65,11 +62,12 @@ final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
         }
         if (bean instanceof TransactionAspectSupport aspect) RollbackRules.install(aspect);
         if (bean instanceof DataSourceTransactionManager manager) {
-            return intercept(manager, name, dataSources.registeredPools(manager.getDataSource(), name), () -> false);
+            return intercept(manager, dataSources.registeredPools(manager.getDataSource(), name), () -> false);
         }
         if (HibernateSupport.IS_PRESENT && HibernateSupport.manages(bean)) {
-            return interceptJpa((PlatformTransactionManager) bean, name);
+            return interceptJpa((AbstractPlatformTransactionManager) bean, name);
         }
+        if (ExecutorProxy.isNeededFor(bean)) return ExecutorProxy.wrap(bean);
         return HAS_POOL_METADATA ? PoolMetrics.adapt(bean) : bean;
     }
 
@@ -77,24 +75,23 @@ final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
         return advisor.getClass().getName().startsWith("net.javacrumbs.shedlock.");
     }
 
-    private Object interceptJpa(PlatformTransactionManager manager, String name) {
+    private Object interceptJpa(AbstractPlatformTransactionManager manager, String name) {
         List<RegisteredPool> pools = dataSources.registeredPools(HibernateSupport.dataSource(manager), name);
-        if (pools.isEmpty()) return intercept(manager, name, pools, () -> false);
+        if (pools.isEmpty()) return intercept(manager, pools, () -> false);
         HibernateSupport.checkVersion();
         EntityTracker.install(HibernateSupport.sessionFactory(manager));
         boolean isCached = HibernateSupport.hasCache(manager);
         hasCache |= isCached;
         // The application may add its listeners later.
-        return intercept(manager, name, pools, () -> isCached || HibernateSupport.hasPostCommitListeners(manager));
+        return intercept(manager, pools, () -> isCached || HibernateSupport.hasPostCommitListeners(manager));
     }
 
     private Object intercept(
-            PlatformTransactionManager manager, String name, List<RegisteredPool> pools, BooleanSupplier actsOnCommit) {
-        // The manager's methods are final, so the proxy has only its interfaces.
+            AbstractPlatformTransactionManager manager, List<RegisteredPool> pools, BooleanSupplier actsOnCommit) {
+        // The manager's methods are final, so this proxy has only its interfaces.
         ProxyFactory proxy = new ProxyFactory(manager);
         proxy.addAdvice(new LocalTransactions(manager, pools, actsOnCommit));
-        Object intercepted = proxy.getProxy(getClass().getClassLoader());
-        originalManagers.add(name, manager, intercepted);
-        return intercepted;
+        return ManagerProxy.wrap(
+                manager, (PlatformTransactionManager) proxy.getProxy(getClass().getClassLoader()));
     }
 }

@@ -41,9 +41,7 @@ final class EntityTracker implements PersistEventListener, MergeEventListener {
     static void install(SessionFactoryImplementor factory) {
         EventListenerRegistry registry = factory.getEventEngine().getListenerRegistry();
         // Several transaction managers may share a factory.
-        if (HibernateSupport.listeners(factory, EventType.MERGE).stream().anyMatch(EntityTracker.class::isInstance)) {
-            return;
-        }
+        if (isInstalled(factory)) return;
         EntityTracker tracker = new EntityTracker();
         registry.prependListeners(EventType.PERSIST, tracker);
         registry.prependListeners(EventType.PERSIST_ONFLUSH, tracker);
@@ -51,6 +49,10 @@ final class EntityTracker implements PersistEventListener, MergeEventListener {
         registry.getEventListenerGroup(EventType.POST_LOAD).appendListener(tracker::onPostLoad);
         registry.getEventListenerGroup(EventType.PRE_UPDATE).appendListener(tracker::onPreUpdate);
         UnsavedChanges.install(registry);
+    }
+
+    static boolean isInstalled(SessionFactoryImplementor factory) {
+        return HibernateSupport.listeners(factory, EventType.MERGE).stream().anyMatch(EntityTracker.class::isInstance);
     }
 
     @Override
@@ -66,10 +68,11 @@ final class EntityTracker implements PersistEventListener, MergeEventListener {
     @Override
     public void onMerge(MergeEvent event) {
         Scope scope = Scope.current();
-        if (scope == null || event.getResult() == null || !Hibernate.isInitialized(event.getOriginal())) return;
+        if (event.getResult() == null || !Hibernate.isInitialized(event.getOriginal())) return;
         Object original = Hibernate.unproxy(event.getOriginal());
-        Object managed = Hibernate.unproxy(event.getResult());
         UnsavedChanges.onMerge(original);
+        if (scope == null) return;
+        Object managed = Hibernate.unproxy(event.getResult());
         TrackedEntities tracked = trackedIn(scope);
         boolean updatesRow = tracked.loaded.contains(managed);
         boolean isFromThisAttempt = tracked.loaded.contains(original) || tracked.restorers.containsKey(original);

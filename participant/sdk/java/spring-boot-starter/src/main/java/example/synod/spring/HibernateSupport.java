@@ -36,10 +36,6 @@ final class HibernateSupport {
         return manager instanceof JpaTransactionManager;
     }
 
-    static boolean isManagerClass(Class<?> type) {
-        return JpaTransactionManager.class.isAssignableFrom(type);
-    }
-
     static DataSource dataSource(Object manager) {
         return ((JpaTransactionManager) manager).getDataSource();
     }
@@ -120,7 +116,8 @@ final class HibernateSupport {
                                 .anyMatch(frame -> frame.getClassName().endsWith(".JdbcIsolationDelegate")));
     }
 
-    private static List<SessionImplementor> idleSessions() {
+    /** Returns the thread's open-in-view sessions that have no transaction. */
+    static List<SessionImplementor> idleSessions() {
         return TransactionSynchronizationManager.getResourceMap().values().stream()
                 .filter(resource -> resource instanceof EntityManagerHolder)
                 .map(holder -> ((EntityManagerHolder) holder).getEntityManager().unwrap(SessionImplementor.class))

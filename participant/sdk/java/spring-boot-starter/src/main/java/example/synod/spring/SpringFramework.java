@@ -60,6 +60,11 @@ final class SpringFramework implements TransactionFramework {
     }
 
     @Override
+    public void beforeWork(Scope scope) {
+        if (HibernateSupport.IS_PRESENT) UnsavedChanges.rememberLoaded();
+    }
+
+    @Override
     public void beforeStatement(Scope scope, BooleanSupplier mayWrite) {
         boolean mayHoldMonitor = scope.kind() == Scope.Kind.CALLEE && !monitors.isEmpty();
         if (mayHoldMonitor && mayWrite.getAsBoolean()) monitors.checkNoneHeld(scope);

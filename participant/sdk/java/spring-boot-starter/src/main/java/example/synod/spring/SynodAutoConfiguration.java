@@ -26,7 +26,6 @@ import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.beans.factory.support.BeanDefinitionRegistryPostProcessor;
-import org.springframework.beans.factory.support.DefaultListableBeanFactory;
 import org.springframework.boot.LazyInitializationExcludeFilter;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
@@ -67,8 +66,7 @@ public final class SynodAutoConfiguration {
     @Bean
     @Conditional(EnabledCondition.class)
     static EnlistingPostProcessor synodPostProcessor(ConfigurableListableBeanFactory beans, Environment environment) {
-        return new EnlistingPostProcessor(
-                (DefaultListableBeanFactory) beans, new DataSources(beans, SynodProperties.of(environment)));
+        return new EnlistingPostProcessor(beans, new DataSources(beans, SynodProperties.of(environment)));
     }
 
     /** Without it, the annotation would be ignored silently. */

@@ -2,6 +2,8 @@ package example.synod.spring;
 
 import example.synod.Synod;
 import java.util.concurrent.Executor;
+import java.util.concurrent.PriorityBlockingQueue;
+import java.util.concurrent.ThreadPoolExecutor;
 import java.util.function.Supplier;
 import org.springframework.beans.DirectFieldAccessor;
 import org.springframework.beans.factory.ListableBeanFactory;
@@ -25,10 +27,11 @@ final class TaskGuards {
     private TaskGuards() {}
 
     /** {@code own} is the application's decorator, or null. */
-    private record Guard(TaskDecorator own) implements TaskDecorator {
+    private record Guard(Object executor, TaskDecorator own) implements TaskDecorator {
         @Override
         public Runnable decorate(Runnable task) {
-            return Synod.guardTask(own == null ? task : own.decorate(task));
+            Runnable decorated = own == null ? task : own.decorate(task);
+            return comparesTasks(executor) ? decorated : Synod.guardTask(decorated);
         }
     }
 
@@ -59,8 +62,14 @@ final class TaskGuards {
         }
     }
 
+    /** Returns whether the executor's queue casts its tasks to the application's class, which a guarded task lacks. */
+    static boolean comparesTasks(Object executor) {
+        Object pool = executor instanceof ThreadPoolTaskExecutor spring ? spring.getThreadPoolExecutor() : executor;
+        return pool instanceof ThreadPoolExecutor threads && threads.getQueue() instanceof PriorityBlockingQueue;
+    }
+
     private static Executor guard(Executor executor) {
-        if (install(executor)) return executor;
+        if (install(executor) || comparesTasks(executor)) return executor;
         TaskExecutorAdapter adapter = new TaskExecutorAdapter(executor);
         install(adapter);
         return adapter;
@@ -68,6 +77,6 @@ final class TaskGuards {
 
     private static TaskDecorator around(Object executor, String field) {
         TaskDecorator own = (TaskDecorator) new DirectFieldAccessor(executor).getPropertyValue(field);
-        return own instanceof Guard ? own : new Guard(own);
+        return own instanceof Guard ? own : new Guard(executor, own);
     }
 }

@@ -2,15 +2,18 @@ package example.synod.spring;
 
 import example.synod.Scope;
 import java.util.ArrayList;
+import java.util.Collection;
+import java.util.HashMap;
 import java.util.IdentityHashMap;
 import java.util.List;
 import java.util.Map;
-import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Predicate;
 import org.hibernate.Hibernate;
 import org.hibernate.bytecode.enhance.spi.LazyPropertyInitializer;
 import org.hibernate.collection.spi.PersistentCollection;
 import org.hibernate.engine.spi.SessionFactoryImplementor;
+import org.hibernate.engine.spi.SessionImplementor;
+import org.hibernate.engine.spi.Status;
 import org.hibernate.event.service.spi.EventListenerRegistry;
 import org.hibernate.event.spi.EventType;
 import org.hibernate.event.spi.FlushEvent;
@@ -23,8 +26,12 @@ import org.hibernate.type.Type;
  * whole work, nothing flushes the entity, and the rest of the transaction would commit without it.
  */
 final class UnsavedChanges {
-    /** For each scope, the state in which each entity was last read or written. */
-    private static final Map<Scope, Map<Object, Snapshot>> SNAPSHOTS = new ConcurrentHashMap<>();
+    /**
+     * For each of the thread's scopes, the state in which each entity was last read or written. A suspended scope's entity
+     * can be saved by work that commits alone.
+     */
+    private static final ThreadLocal<Map<Scope, Map<Object, Snapshot>>> SNAPSHOTS =
+            ThreadLocal.withInitial(HashMap::new);
 
     /** {@code isUnchanged} takes the property's current value. */
     private record Property(int index, Predicate<Object> isUnchanged) {}
@@ -52,13 +59,28 @@ final class UnsavedChanges {
         });
     }
 
+    /** Follows the entities that open-in-view has loaded before the thread's scope. */
+    static void rememberLoaded() {
+        for (SessionImplementor session : HibernateSupport.idleSessions()) {
+            if (!EntityTracker.isInstalled(session.getFactory())) continue;
+            for (var loaded : session.getPersistenceContextInternal().reentrantSafeEntityEntries()) {
+                boolean isWritable = loaded.getValue().getStatus() == Status.MANAGED;
+                if (isWritable) remember(loaded.getKey(), loaded.getValue().getPersister());
+            }
+        }
+    }
+
     /** Accepts an entity's current state, which Hibernate has copied to a managed entity. */
     static void onMerge(Object original) {
-        snapshots().computeIfPresent(original, (entity, old) -> snapshotOf(entity, old.persister));
+        for (var snapshots : allSnapshots()) {
+            snapshots.computeIfPresent(original, (entity, old) -> snapshotOf(entity, old.persister));
+        }
     }
 
     static void check(Scope scope) {
-        SNAPSHOTS.getOrDefault(scope, Map.of()).forEach((entity, snapshot) -> {
+        // The commit of the scope's own local transaction flushes everything that is meant to be written.
+        if (LocalTransactions.hasOutermost()) return;
+        SNAPSHOTS.get().getOrDefault(scope, Map.of()).forEach((entity, snapshot) -> {
             Object[] values = snapshot.persister.getValues(entity);
             for (Property property : snapshot.properties) {
                 if (property.isUnchanged.test(values[property.index])) continue;
@@ -74,11 +96,11 @@ final class UnsavedChanges {
 
     private static void remember(Object entity, EntityPersister persister) {
         Scope scope = Scope.current();
-        // The commit of the scope's own local transaction flushes everything that is meant to be written.
         if (scope == null || entity == null || !persister.isMutable() || LocalTransactions.hasOutermost()) return;
         SNAPSHOTS
+                .get()
                 .computeIfAbsent(scope, key -> {
-                    scope.afterCompletion(outcome -> SNAPSHOTS.remove(scope));
+                    scope.afterCompletion(outcome -> SNAPSHOTS.get().remove(scope));
                     return new IdentityHashMap<>();
                 })
                 .put(entity, snapshotOf(entity, persister));
@@ -87,25 +109,28 @@ final class UnsavedChanges {
     /** A flush also changes versions, generated values and collections. */
     private static void onFlush(FlushEvent event) {
         var context = event.getSession().getPersistenceContextInternal();
-        snapshots().replaceAll((entity, old) -> context.isEntryFor(entity) ? snapshotOf(entity, old.persister) : old);
+        for (var snapshots : allSnapshots()) {
+            snapshots.replaceAll((entity, old) -> context.isEntryFor(entity) ? snapshotOf(entity, old.persister) : old);
+        }
     }
 
     private static void forget(Object entity) {
-        if (Hibernate.isInitialized(entity)) snapshots().remove(Hibernate.unproxy(entity));
+        if (!Hibernate.isInitialized(entity)) return;
+        for (var snapshots : allSnapshots()) snapshots.remove(Hibernate.unproxy(entity));
     }
 
     /** Spring Data deletes a managed copy of the entity that it is given. */
     private static void forgetRow(EntityPersister persister, Object id) {
-        snapshots()
-                .entrySet()
-                .removeIf(entry -> entry.getValue().persister == persister
-                        && id.equals(persister.getIdentifierMapping().getIdentifier(entry.getKey())));
+        for (var snapshots : allSnapshots()) {
+            snapshots
+                    .entrySet()
+                    .removeIf(entry -> entry.getValue().persister == persister
+                            && id.equals(persister.getIdentifierMapping().getIdentifier(entry.getKey())));
+        }
     }
 
-    private static Map<Object, Snapshot> snapshots() {
-        Scope scope = Scope.current();
-        Map<Object, Snapshot> found = scope == null ? null : SNAPSHOTS.get(scope);
-        return found == null ? new IdentityHashMap<>(0) : found;
+    private static Collection<Map<Object, Snapshot>> allSnapshots() {
+        return SNAPSHOTS.get().values();
     }
 
     private static Snapshot snapshotOf(Object entity, EntityPersister persister) {
