@@ -169,6 +169,32 @@ def postgres_balances(url):
 
 
 @pytest.fixture
+def functions(synod_database_url, balances):
+    """Create a function that writes, and one that only reads although it is not declared so."""
+    with psycopg.connect(synod_database_url, autocommit=True) as conn:
+        for name, body in [
+            ("debit", "UPDATE accounts SET balance = balance - $1 WHERE id = 1 RETURNING balance"),
+            ("balance_of", "SELECT balance FROM accounts WHERE id = $1"),
+        ]:
+            conn.execute(f"CREATE OR REPLACE FUNCTION {name}(int) RETURNS TABLE (balance int) AS '{body}' LANGUAGE sql")
+
+
+@pytest.fixture
+def mysql_functions(mysql_url):
+    """Like `functions`, with `charge`, which calls `debit`. The declarations are not enforced. Yield the balances."""
+    url = make_url(mysql_url).set(drivername="mysql+pymysql")
+    with create_engine(url, poolclass=NullPool).connect() as conn:
+        for name, body in [
+            ("debit", "BEGIN UPDATE accounts SET balance = balance - n; RETURN 1; END"),
+            ("charge", "RETURN debit(n)"),
+            ("balance_of", "BEGIN DECLARE b INT; SELECT balance INTO b FROM accounts WHERE id = n; RETURN (b); END"),
+        ]:
+            conn.execute(text(f"DROP FUNCTION IF EXISTS {name}"))
+            conn.execute(text(f"CREATE FUNCTION {name}(n INT) RETURNS INT READS SQL DATA {body}"))
+    yield from mysql_balances(mysql_url)
+
+
+@pytest.fixture
 def engine(synod_database_url):
     engine = registered_engine(synod_database_url)
     yield engine

@@ -10,6 +10,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import httpx
+import pytest
 import uvicorn
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -24,6 +25,7 @@ IS_MYSQL = DJANGO_DRIVER != "psycopg"
 
 # Matches the error for a statement that is not enlisted.
 UNENLISTED = "enlist.*outside"
+ENCLOSED = "a scope was opened inside a local transaction"
 
 DEBIT = "UPDATE accounts SET balance = balance - 10 WHERE id = 1"
 OPEN_ACCOUNT = "INSERT INTO accounts (balance) VALUES (5)"
@@ -145,6 +147,17 @@ def call_unavailable_service():
     """Make the current transaction abort with a retryable error, after its branches have been prepared."""
     with synod.Transaction.current().call("POST", "http://unavailable/") as call:
         call.complete(503, {})
+
+
+def assert_cannot_begin(client):
+    with pytest.raises(synod.UsageError, match=ENCLOSED), client.transaction():
+        raise Abort
+
+
+def assert_can_begin(client):
+    with client.transaction() as txn:
+        pass
+    assert txn.outcome == "committed"
 
 
 def wsgi_client(app):

@@ -18,14 +18,22 @@ from psycopg import sql
 from psycopg_pool import AsyncConnectionPool
 from sqlalchemy import NullPool, create_engine, make_url, text
 from sqlalchemy.orm import Session
-from support import DEBIT, OPEN_ACCOUNT, UNENLISTED, Abort, registered_engine
+from support import (
+    DEBIT,
+    ENCLOSED,
+    OPEN_ACCOUNT,
+    UNENLISTED,
+    Abort,
+    assert_can_begin,
+    assert_cannot_begin,
+    registered_engine,
+)
 
 import synod
 import synod.flask
 from synod.psycopg import async_enlist, enlist
 
 UNREGISTERED = "not registered and enlisted.*`register`.*outside.*declare_local"
-ENCLOSED = "a scope was opened inside a local transaction"
 
 
 @pytest.fixture
@@ -198,6 +206,33 @@ def test_tasks_of_a_pool_and_an_exporter_and_other_requests_are_innocent(run_asy
     assert balances() == [90, 5, 5]
 
 
+def test_only_a_background_loop_can_write_after_its_scope_has_aborted(run_async, synod_database_url, balances):
+    async def main(client, _):
+        has_aborted = asyncio.Event()
+
+        async def run_later(sql):
+            await has_aborted.wait()
+            await other.execute(sql)
+
+        async def export(batches):
+            while batches:
+                await run_later(batches.pop())
+
+        async with await psycopg.AsyncConnection.connect(synod_database_url, autocommit=True) as other:
+            with contextlib.suppress(Abort):
+                async with client.transaction():
+                    reader, writer = (asyncio.create_task(run_later(sql)) for sql in ("SELECT 1", DEBIT))
+                    exporter = asyncio.create_task(export([OPEN_ACCOUNT]))
+                    raise Abort
+            has_aborted.set()
+            await asyncio.gather(reader, exporter)
+            with pytest.raises(synod.UsageError, match=f"ended without a commit.*{UNREGISTERED}"):
+                await writer
+
+    run_async(main)
+    assert balances() == [100, 5]
+
+
 def in_executor(work):
     with ThreadPoolExecutor() as executor:
         return next(executor.map(lambda _: work(), [None]))
@@ -242,17 +277,6 @@ def test_event_loops_executor_gets_the_scope(run_async, conn, balances):
 
     run_async(main)
     assert balances() == [100]
-
-
-def assert_cannot_begin(client):
-    with pytest.raises(synod.UsageError, match=ENCLOSED), client.transaction():
-        raise Abort
-
-
-def assert_can_begin(client):
-    with client.transaction() as txn:
-        pass
-    assert txn.outcome == "committed"
 
 
 def test_scope_cannot_begin_in_a_transaction_that_is_explicit_or_has_written(client, pool, conn):
@@ -310,7 +334,7 @@ def test_scope_cannot_begin_in_a_transaction_on_mysql(client, mysql_login):
 
 
 @pytest.mark.parametrize("driver", ["postgresql+asyncpg", "postgresql+psycopg_async"])
-def test_only_the_tasks_own_transaction_counts(run_async, synod_database_url, balances, driver):
+def test_async_transaction_counts_once_it_has_written(run_async, synod_database_url, balances, driver):
     async def main(client, _):
         engine = registered_engine(synod_database_url, driver)
         begin = client.transactional(asyncio.sleep)
@@ -318,7 +342,6 @@ def test_only_the_tasks_own_transaction_counts(run_async, synod_database_url, ba
             await connection.execute(text("SELECT 1"))
             await begin(0)
             await connection.execute(text(DEBIT))
-            await asyncio.create_task(begin(0))
             with pytest.raises(synod.UsageError, match=ENCLOSED):
                 await begin(0)
         async with engine.begin():

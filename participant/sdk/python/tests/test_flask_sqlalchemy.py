@@ -5,7 +5,7 @@ import pytest
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from flask_sqlalchemy.track_modifications import models_committed
-from sqlalchemy import make_url
+from sqlalchemy import make_url, text
 from support import UNENLISTED, Abort, wsgi_client
 
 import synod
@@ -149,6 +149,38 @@ def test_mistake_fails_the_scope_even_if_it_is_ignored(app, client, balances, mi
         with contextlib.suppress(synod.UsageError):
             mistake()
     assert balances() == [100]
+
+
+def test_function_needs_a_commit_only_if_it_has_written(app, client, balances, functions):
+    def call(function):
+        db.session.execute(text(f"SELECT balance FROM {function}"))
+
+    with app.app_context():
+        with pytest.raises(synod.UsageError, match="uncommitted changes"), client.transaction():
+            call("debit(150)")
+        with client.transaction():
+            call("debit(10)")
+            db.session.commit()
+            with contextlib.suppress(Abort), db.session.begin_nested():
+                call("debit(150)")
+                raise Abort
+            call("balance_of(1)")
+            db.session.execute(text("SELECT * FROM accounts FOR UPDATE"))
+    assert balances() == [90]
+
+
+def test_function_needs_a_commit_on_mysql_only_if_it_can_write(mysql_agent, mysql_url, mysql_functions):
+    app = Flask(__name__)
+    app.config["SQLALCHEMY_DATABASE_URI"] = make_url(mysql_url).set(drivername="mysql+pymysql")
+    db = SQLAlchemy(app)
+    register(db, app)
+    with app.app_context(), contextlib.closing(synod.Client(mysql_agent)) as client:
+        execute = client.transactional(lambda sql: db.session.execute(text(sql)).all())
+        execute("SELECT id, year(now()), balance_of(id) FROM accounts")
+        with pytest.raises(synod.UsageError, match="uncommitted changes"):
+            execute("SELECT 1, charge(150)")
+        db.engine.dispose()
+    assert mysql_functions() == [100]
 
 
 def test_consumer_pushes_its_own_context(app, client, balances):

@@ -5,7 +5,6 @@ import queue
 import re
 
 import flask
-import httpx
 import psycopg
 import pytest
 from sqlalchemy import NullPool, create_engine, make_url, text
@@ -81,9 +80,61 @@ def test_applications_own_message_stays_without_a_path(client, proxy, pool, bala
             raise RuntimeError("card declined") from None
     assert proxy.requests["end"]["error"]["message"] == "RuntimeError: card declined"
 
-    with pytest.raises(httpx.HTTPError), client.transaction():
-        httpx.Response(409, request=httpx.Request("POST", f"http://bank/cards/{CARD}?cvv=1")).raise_for_status()
-    assert proxy.requests["end"]["error"]["message"].endswith("for url 'http://bank'")
+    with pytest.raises(OSError), client.transaction():
+        raise OSError(f"Max retries exceeded with url: /cards/{CARD}?cvv=1 (refused)")
+    assert proxy.requests["end"]["error"]["message"].endswith("with url: /… (refused)")
+
+
+def decline(error):
+    raise RuntimeError("card declined") from error
+
+
+def copy_text(error):
+    raise RuntimeError(f"cannot pay: {error}") from None
+
+
+def copy_part(error):
+    raise RuntimeError(f"cannot pay: {str(error)[6:]}") from error
+
+
+@pytest.mark.parametrize(
+    ("handle", "own_message"),
+    [
+        (raise_again, None),
+        (decline, "RuntimeError: card declined"),
+        *((handle, "RuntimeError: cannot pay:") for handle in (wrap, quote, copy_text, copy_part)),
+    ],
+)
+@pytest.mark.parametrize("is_in_handler", [False, True])
+def test_own_message_ends_before_the_databases_text(client, proxy, pool, handle, own_message, is_in_handler):
+    with pytest.raises((psycopg.Error, RuntimeError)), client.transaction():
+        try:
+            enlist(pool).execute(f"SELECT '{CARD}'::int")
+        except psycopg.Error as error:
+            if is_in_handler:
+                handle(error)
+            failure = error
+        handle(failure)
+    error = proxy.requests["end"]["error"]
+    assert (error["code"], error.get("own_message", "").strip() or None) == ("22003", own_message)
+
+
+def test_text_that_is_copied_from_sqlalchemy_has_the_code(run_async, proxy, synod_database_url):
+    async def main(*_):
+        engine = registered_engine(synod_database_url, "postgresql+asyncpg")
+        with pytest.raises(RuntimeError):
+            async with synod.AsyncClient(proxy.address).transaction():
+                try:
+                    await (await synod.sqlalchemy.async_enlist(engine)).execute(text(f"SELECT '{CARD}'::int"))
+                except Exception as error:
+                    message = str(error)
+                raise RuntimeError(message)
+        await engine.dispose()
+
+    run_async(main)
+    error = proxy.requests["end"]["error"]
+    assert error["code"] == "22003"
+    assert CARD not in error["own_message"]
 
 
 @pytest.mark.parametrize(

@@ -146,6 +146,7 @@ def test_rollback_reports_the_writes_that_another_database_keeps(empty_database_
         assert undone(lambda db: db.execute(text(OPEN_ACCOUNT))) == {"databases": ["b"]}
         assert undone(lambda db: db.add(Account(id=100, balance=5))) == {"databases": ["b"]}
         assert undone(lambda db: db.execute(text("SELECT lo_create(0)"))) == {"databases": ["b"]}
+        assert undone(lambda db: db.execute(text("SELECT id, lo_create(0) FROM accounts"))) == {"databases": ["b"]}
         assert undone(lambda db: db.execute(text("SELECT count(*) FROM accounts"))) is None
         assert undone(lambda db: db.execute(text(OPEN_ACCOUNT)), around=lambda db: db.begin_nested()) is None
     engine.dispose()

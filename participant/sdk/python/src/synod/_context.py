@@ -19,11 +19,18 @@ from ._io import invoke, run
 
 if TYPE_CHECKING:
     from ._incoming import IncomingRequest
+    from ._local_transactions import LocalTransaction
     from ._savepoints import Savepoint
     from ._scope import Scope
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+# Ends the message of an error in a task that has only inherited a scope's context.
+INHERITANCE_REMEDY = (
+    ". This task has inherited the context of the scope that started it; if it is a background worker, such as a "
+    "queue's, start it at startup or in `with synod.outside():`"
+)
 
 
 def task_or_thread() -> object:
@@ -54,6 +61,8 @@ membership: ContextVar[Membership | None] = ContextVar("synod_membership", defau
 # The membership that the enclosing `outside` block has set aside.
 suspended: ContextVar[Membership | None] = ContextVar("synod_suspended", default=None)
 incoming: ContextVar["IncomingRequest | None"] = ContextVar("synod_request", default=None)
+# The local transactions that this code, or the code that started its task, has begun or written in. Some have ended.
+enclosing_transactions: ContextVar[tuple["LocalTransaction", ...]] = ContextVar("synod_enclosing", default=())
 # True while the SDK itself opens, prepares or closes a branch. The guards let those statements pass.
 is_managing_branch: ContextVar[bool] = ContextVar("synod_is_managing_branch", default=False)
 
@@ -93,6 +102,7 @@ def require(*, is_async: bool | None = None) -> "Scope":
             "A FastAPI dependency is part of its view's transaction only with the route class `SynodRoute`"
         )
     scope.check_caller()
+    scope.use_count += 1
     if is_async is not None and scope.is_async != is_async:
         scope.reject("blocking code needs a scope of synod.Client, and async code one of synod.AsyncClient")
     return scope

@@ -10,7 +10,9 @@ from typing import Any, Generic, Literal, NoReturn, TypeVar, cast
 
 from ._blocks import block_only
 from ._context import (
+    INHERITANCE_REMEDY,
     ambient_scope,
+    enclosing_transactions,
     in_scope,
     in_transaction,
     incoming,
@@ -21,7 +23,8 @@ from ._context import (
     suspended,
     waiting_scope,
 )
-from ._errors import DeadlineExceededError, UsageError
+from ._errors import MISTAKES, DeadlineExceededError, UsageError
+from ._io import run
 from ._savepoints import Savepoint
 from ._slots import Slots
 from ._sql import Statement, classify, releases_session_lock, savepoint_statements
@@ -131,19 +134,30 @@ class Branch(abc.ABC):
         for statement in savepoint_statements(sql):
             self.__track_savepoint(statement)
 
+    async def wait_for_lock(self) -> None:
+        """An async library calls this after `check_sql`, and before it sends the statement.
+
+        While another task of the scope waits in `lock`, the statement could take a snapshot that precedes the lock.
+        """
+        if not is_managing_branch.get():
+            await self.__scope.wait_for_lock()
+
     def _on_statement(self, sql: str) -> None:
         kind = classify(sql).kind
-        self._has_statements |= kind in ("read", "write")
-        if self.__has_written and kind == "read" and releases_session_lock(sql):
+        self._has_statements |= kind in ("read", "call", "write")
+        if self.__has_written and kind in ("read", "call") and releases_session_lock(sql):
             self.reject(
                 "the work released an advisory lock before its writes have committed, so the next holder would miss "
                 "them; lock the row with `SELECT ... FOR UPDATE`, or use `pg_advisory_xact_lock`"
             )
-        if kind == "write":
+        if kind in ("call", "write"):
             self.on_write()
+        # In this order, another thread's `lock` either sees the statement or delays it.
+        if not self.__scope.is_async:
+            run(self.wait_for_lock())
 
     def __track_savepoint(self, statement: Statement) -> None:
-        kind, name = statement
+        kind, name = statement.kind, statement.savepoint
         savepoints = self.__named_savepoints
         if kind == "savepoint":
             savepoints.append((name, self.__scope.savepoints.begin(self._database)))
@@ -246,6 +260,12 @@ class Database(Generic[B]):
     def begin_savepoint(self) -> Savepoint:
         """Report a local transaction of the current scope that begins before the branch does."""
         return require().savepoints.begin(self)
+
+    def needs_checks(self) -> bool:
+        """Return false if `check_unenlisted` and the checks of the deadline have nothing to do, which is faster."""
+        request = incoming.get()
+        is_in_call = request is not None and (request.carries_transaction or request.is_pending)
+        return is_in_call or membership.get() is not None or suspended.get() is not None
 
     def check_unenlisted(self) -> None:
         """Call this before the pool lends a connection, and before each statement that is not in a branch."""
@@ -354,6 +374,7 @@ def outside() -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         stack.enter_context(setting(membership, None))
         stack.enter_context(setting(incoming, None))
+        stack.enter_context(setting(enclosing_transactions, ()))
         if member and member.includes_caller():
             stack.enter_context(setting(suspended, member))
             for database in registered_databases():
@@ -363,14 +384,16 @@ def outside() -> Iterator[None]:
 
 def reject_in_scope(action: str) -> None:
     """Fail the context's scope, if there is one, because `action` would take effect outside it."""
-    scope = ambient_scope()
-    if scope and in_scope():
+    member = membership.get()
+    if member and in_scope():
+        scope = member.scope
         place = "inside a Synod scope" if scope.is_open else "by code that has outlived its Synod scope"
         scope.reject(
             f"{action} {place} without being enlisted, so its work would commit on its own; use the handle that "
             "`enlist` returns while the scope is open, or `with synod.outside():` for work that is independent of it. "
-            "If an ORM object was loaded before the scope, load it again inside; see "
-            "https://synod.example/blob/main/coordinator/docs/develop/python/mistakes.md#using-the-pool-without-enlisting-it"
+            "If an ORM object was loaded before the scope, load it again inside"
+            f"{'' if member.includes_caller() else INHERITANCE_REMEDY}; "
+            f"see {MISTAKES}#using-the-pool-without-enlisting-it"
         )
 
 

@@ -1,6 +1,9 @@
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Literal
+
+MISTAKES = "https://synod.example/blob/main/coordinator/docs/develop/python/mistakes.md"
 
 
 class SynodError(Exception):
@@ -125,35 +128,68 @@ def is_checkout_timeout(error: BaseException) -> bool:
     return any(_type_name(cause) in _CHECKOUT_TIMEOUTS for cause in causes(error))
 
 
-def describe(error: BaseException) -> dict[str, Any]:
-    """Return an error as the agent takes it. The agent classifies a database's codes."""
-    described: dict[str, Any] = {"message": _message_of(error), "permanent": isinstance(error, PermanentError)}
+@dataclass(frozen=True)
+class DatabaseFailure:
+    """A driver's error, without the frames that the exception holds."""
+
+    text: str
+    fields: dict[str, Any]
+
+    @staticmethod
+    def of(error: BaseException) -> "DatabaseFailure | None":
+        code = _code_of(error)
+        if code is None:
+            return None
+        fields = {"code": code, "retryable": code in _MYSQL_CONNECTION_ERRORS}
+        # psycopg has the names in `diag`. SQLAlchemy's copy of an error of asyncpg has only the code.
+        for cause in causes(error):
+            for field in ("table", "constraint"):
+                if name := getattr(getattr(cause, "diag", cause), f"{field}_name", None):
+                    fields[field] = name
+        is_mysql = _type_name(error)[0] in _MYSQL_DRIVERS
+        return DatabaseFailure(str(error.args[-1] if is_mysql else error), fields)
+
+    def position_in(self, message: str) -> int | None:
+        """Return where a message begins to quote this error, or any part of it that is too long for a coincidence."""
+        length = min(_MIN_QUOTE_LENGTH, len(self.text))
+        starts = range(len(message) - length + 1) if length else ()
+        return next((start for start in starts if message[start : start + length] in self.text), None)
+
+
+def describe(error: BaseException, earlier: Sequence[DatabaseFailure] = ()) -> dict[str, Any]:
+    """Return an error as the agent takes it. The agent classifies a database's codes.
+
+    `earlier` has the scope's errors from its drivers, whose text the application may have copied without the cause.
+    """
+    message = _message_of(error)
+    described: dict[str, Any] = {"message": message, "permanent": isinstance(error, PermanentError)}
+    failures = [*filter(None, map(DatabaseFailure.of, _handled_before(error))), *reversed(earlier)]
+    quotes = [(start, failure) for failure in failures if (start := failure.position_in(message)) is not None]
+    own_message = message[: min((start for start, _ in quotes), default=None)]
+    own_fields = {} if _type_name(error)[0] in _DATABASE_LIBRARIES else {"own_message": own_message}
     for cause in causes(error):
         if isinstance(cause, RetryableError) and cause.reason == "overload":
             described["overloaded"] = True
         if isinstance(cause, SynodError):
-            return described | {"retryable": isinstance(cause, RetryableError)}
-        code = _code_of(cause)
+            return described | {"message": own_message, "retryable": isinstance(cause, RetryableError)}
         # A deadlock removes MySQL's savepoints, so the rollback to one fails, and hides it.
-        if code == _MYSQL_NO_SUCH_SAVEPOINT and cause.__context__:
-            return describe(cause.__context__)
-        if code:
-            return described | _describe_database_error(cause)
+        if _code_of(cause) == _MYSQL_NO_SUCH_SAVEPOINT and cause.__context__:
+            return describe(cause.__context__, earlier)
+        if failure := DatabaseFailure.of(cause):
+            return described | failure.fields | own_fields
         if _type_name(cause) in _OUTAGES or getattr(cause, "connection_invalidated", False):
             described["retryable"] = True
-    if quoted := _quoted_database_error(error):
-        return described | _describe_database_error(quoted)
-    return described
+    return described | quotes[0][1].fields | own_fields if quotes else described
 
 
-def quote(error: BaseException) -> str:
+def quote(error: BaseException, earlier: Sequence[DatabaseFailure]) -> str:
     """Return an error's text for the message of another error, which has no `code`.
 
     A database's message can contain parameters. The agent needs it to classify an error, and hides it only with a code.
     """
-    described = describe(error)
+    described = describe(error, earlier)
     if "code" in described:
-        return f"{type(error).__name__}: database error {described['code']}"
+        return f"{described.get('own_message', type(error).__name__).rstrip(': ')}: database error {described['code']}"
     return str(described["message"])
 
 
@@ -162,46 +198,32 @@ def _message_of(error: BaseException) -> str:
     summary = str(error).partition("\n")[0][:500].encode(errors="replace").decode()
     if isinstance(error, SynodError):
         return summary
-    return f"{type(error).__name__}: {_PATH_OF_URL.sub(_ONLY_ORIGIN, summary)}"
+    return f"{type(error).__name__}: {_BARE_PATH.sub('/…', summary)}"
 
 
 def _code_of(error: BaseException) -> str | None:
     number = error.args[0] if _type_name(error)[0] in _MYSQL_DRIVERS and error.args else None
-    code = number if isinstance(number, int) else getattr(error, "sqlstate", None)
+    code = number if isinstance(number, int) else getattr(error, "sqlstate", getattr(error, "pgcode", None))
     return str(code) if code else None
 
 
-def _describe_database_error(error: BaseException) -> dict[str, Any]:
-    code = _code_of(error)
-    described = {"code": code, "retryable": code in _MYSQL_CONNECTION_ERRORS}
-    # psycopg has the names in `diag`. SQLAlchemy's copy of an error of asyncpg has only the code.
-    for cause in causes(error):
-        for field in ("table", "constraint"):
-            if name := getattr(getattr(cause, "diag", cause), f"{field}_name", None):
-                described[field] = name
-    return described
-
-
-def _quoted_database_error(error: BaseException) -> BaseException | None:
-    """Return the database's error whose text the application has put in an exception of its own, without `from`."""
-    text = str(error)
-    handled = error
+def _handled_before(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error's causes, including those that it has without `from`, or that `from None` hides."""
     for _ in range(_MAX_CAUSES):
-        earlier = handled.__cause__ or handled.__context__
+        earlier = error.__cause__ or error.__context__
         if earlier is None:
-            return None
-        handled = earlier
-        if _code_of(handled) and handled.args and str(handled.args[-1]).partition("\n")[0][:20] in text:
-            return handled
-    return None
+            return
+        yield earlier
+        error = earlier
 
 
 _MAX_CAUSES = 16
-# HTTP clients quote a whole URL in their errors, and urllib3 a path after `url:`.
-_PATH_OF_URL = re.compile(r"(https?://|url: (?=/))(?:[^/\s@]*@)?([^/?\s'\"]*)[^\s'\"]*")
-_ONLY_ORIGIN = r"\1\2"
+_MIN_QUOTE_LENGTH = 16
+# The agent removes the path of a whole URL, but urllib3 quotes only the path.
+_BARE_PATH = re.compile(r"(?<=url: )/\S*")
 
 _MYSQL_DRIVERS = ("pymysql", "MySQLdb", "asyncmy")
+_DATABASE_LIBRARIES = (*_MYSQL_DRIVERS, "asyncpg", "django", "psycopg", "psycopg2", "sqlalchemy")
 _MYSQL_NO_SUCH_SAVEPOINT = "1305"
 _MYSQL_CONNECTION_ERRORS = ("2002", "2003", "2006", "2013")
 

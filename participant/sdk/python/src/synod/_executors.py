@@ -1,7 +1,8 @@
-"""Passes a scope's context, and no other context variable, to the tasks that the scope submits to a thread pool.
+"""Passes Synod's context, and no other context variable, to the tasks that are submitted to a thread pool.
 
-Such a task does not become part of the scope, for which it needs `share`. The context only lets the guards reject its
-statements and calls. A plain thread gets nothing, because libraries start their own threads at their first use.
+Such a task does not become part of a scope, for which it needs `share`. The context only lets the guards reject its
+statements and calls, and a scope that it begins inside the submitter's local transaction. A plain thread gets nothing,
+because libraries start their own threads at their first use.
 """
 
 import concurrent.futures
@@ -11,7 +12,7 @@ import concurrent.futures.thread
 from collections.abc import Callable
 from typing import Any
 
-from ._context import in_scope, membership, setting
+from ._context import enclosing_transactions, in_scope, membership, setting
 from ._patching import wrap_method
 
 _THREAD_POOL_METHODS = ("apply_async", "imap", "imap_unordered", "map", "map_async", "starmap", "starmap_async")
@@ -27,16 +28,18 @@ def pass_scope_to_thread_pool(module: Any) -> None:
 
 
 def _submit(submit: Callable[..., Any], executor: object, /, *args: Any, **kwargs: Any) -> Any:
+    member = membership.get() if in_scope() else None
+    transactions = tuple(each for each in enclosing_transactions.get() if each.is_current)
     # This subclass pickles its tasks for other interpreters.
-    if not in_scope() or not args or isinstance(executor, getattr(concurrent.futures, "InterpreterPoolExecutor", ())):
+    is_pickled = isinstance(executor, getattr(concurrent.futures, "InterpreterPoolExecutor", ()))
+    if not (member or transactions) or not args or is_pickled:
         return submit(executor, *args, **kwargs)
     function, *arguments = args
-    member = membership.get()
 
-    def run_with_scope(*args: Any, **kwargs: Any) -> Any:
-        with setting(membership, member):
+    def run_with_context(*args: Any, **kwargs: Any) -> Any:
+        with setting(membership, member), setting(enclosing_transactions, transactions):
             return function(*args, **kwargs)
 
     # The executor may start a thread now, and some builds of Python give it a copy of this context.
-    with setting(membership, None):
-        return submit(executor, run_with_scope, *arguments, **kwargs)
+    with setting(membership, None), setting(enclosing_transactions, ()):
+        return submit(executor, run_with_context, *arguments, **kwargs)

@@ -6,11 +6,13 @@ import os
 import threading
 import time
 import weakref
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, cast
 
 from ._agent import POLL_TIMEOUT, RECONNECT_DELAY, TIMEOUT, Agent, Reply
 from ._enlistment import logger
 from ._errors import RetryableError, SynodError
+from ._outcome import Outcome
 
 if TYPE_CHECKING:
     from ._scope import Scope
@@ -70,8 +72,9 @@ def wait_for_hooks() -> None:
 atexit.register(wait_for_hooks)
 
 
-async def run_hooks_after_commit(scope: "Scope", ending: Reply) -> None:
+async def run_hooks_after_commit(scope: "Scope", ending: Reply, on_outcome: Callable[[Outcome], None]) -> None:
     """Wait for the outcome, given the reply to `end`. A read-only scope has no ticket, and nothing to wait for."""
+    outcome = None
     try:
         outcome = await _await_commit(scope.agent, ending) if ending.get("ticket") else "committed"
         if outcome is None:
@@ -81,10 +84,11 @@ async def run_hooks_after_commit(scope: "Scope", ending: Reply) -> None:
             for _ in range(await scope.run_hooks()):
                 await _count_failure(scope.agent, expired=False)
     finally:
+        on_outcome(outcome or "in_doubt")
         waiting_calls.discard(scope)
 
 
-async def _await_commit(agent: Agent, ending: Reply) -> str | None:
+async def _await_commit(agent: Agent, ending: Reply) -> Outcome | None:
     expires_at = time.monotonic() + ending["timeout_ms"] / 1000
     while time.monotonic() < expires_at:
         try:
@@ -95,7 +99,7 @@ async def _await_commit(agent: Agent, ending: Reply) -> str | None:
             continue
         agent.release(channel)
         if outcome := reply.get("outcome"):
-            return str(outcome)
+            return cast(Outcome, outcome)
     return None
 
 

@@ -6,16 +6,18 @@ If an optional or read-only route has begun a transaction of its own, the middle
 
 import contextlib
 import contextvars
+import functools
 import json
 import re
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Literal, TypeVar, get_args
 
 from ._agent import TIMEOUT, Agent, AgentLostError, Reply
-from ._context import ambient_scope, incoming, require, setting
+from ._context import ambient_scope, enclosing_transactions, incoming, require, setting
 from ._database import Hook, outside
 from ._enlistment import logger
 from ._errors import (
@@ -29,10 +31,11 @@ from ._errors import (
     quote,
     unwrap,
 )
-from ._hooks import run_hooks_after_commit, waiting_calls
+from ._hooks import SHUTDOWN_TIMEOUT, run_hooks_after_commit, waiting_calls
 from ._initiator import Initiator, commit
 from ._io import Asyncio
 from ._opening import check_opening
+from ._outcome import Outcome
 from ._scope import Scope
 from ._stand_in import stand_in
 from ._tracing import trace_headers
@@ -160,6 +163,14 @@ class IncomingRequest:
         self._has_refused = False
         # The view's context variables, for its after-commit hooks.
         self._view_context = contextvars.Context()
+        self._outcome: Future[Outcome] | None = None
+        # Whether a background task or thread waits for the outcome of the caller's transaction.
+        self._is_waiting = False
+
+    @property
+    def scope_use_count(self) -> int:
+        """A number that grows whenever the view's code asks for its scope, as `enlist` does."""
+        return self._scope.use_count if self._scope else 0
 
     @property
     def is_blocking(self) -> bool:
@@ -201,12 +212,36 @@ class IncomingRequest:
 
         return run_if_committed
 
+    def watch_outcome(self, *, until: Future[None]) -> Future[Outcome]:
+        """Return the future outcome of the view's work, for work that must follow an abort too. Call this once.
+
+        After a commit, `wait_for_hooks` also waits `until` that work has finished.
+        """
+        scope = self._scope
+        if scope is None:
+            raise UsageError("`watch_outcome` needs a view that has joined")
+        outcome = self._outcome = Future()
+        # This keeps a waiter from cancelling it.
+        outcome.set_running_or_notify_cancel()
+
+        async def report_commit() -> None:
+            self._report_outcome("committed")
+            await scope.agent.runtime.wait(until, SHUTDOWN_TIMEOUT)
+
+        scope.add_hook(report_commit)
+        return outcome
+
+    def _report_outcome(self, outcome: Outcome) -> None:
+        if self._outcome and not self._outcome.done():
+            self._outcome.set_result(outcome)
+
     @contextlib.contextmanager
     def activate(self) -> Iterator[None]:
         """Let a view join during the block. If the block ends without `finish`, the call fails."""
+        # A server may start a request in the context of an earlier one on the same connection.
+        own_transactions = tuple(each for each in enclosing_transactions.get() if each.is_own)
         try:
-            # A server may start a request in the context of an earlier one on the same connection.
-            with outside(), setting(incoming, self):
+            with outside(), setting(incoming, self), setting(enclosing_transactions, own_transactions):
                 yield
         finally:
             if self.is_pending and self._scope:
@@ -214,6 +249,8 @@ class IncomingRequest:
                 waiting_calls.discard(self._scope)
             if self._scope and self._scope.kind == "initiator":
                 self._scope.progress.finish()
+            if self._scope and not self._is_waiting:
+                self._report_outcome(self._scope.progress.outcome or "aborted")
 
     async def finish(self, status: int, error: Exception | None = None) -> Verdict:
         """Vote, given the status of the application's response, and its exception if it has raised one."""
@@ -240,7 +277,7 @@ class IncomingRequest:
             except RetryableError as rejection:
                 error = rejection
         if error is not None and status in (502, 503):
-            error = RetryableError(quote(error))
+            error = RetryableError(quote(error, scope.database_failures))
         try:
             if error is None and scope.kind == "initiator":
                 await commit(scope)
@@ -254,21 +291,20 @@ class IncomingRequest:
 
     async def _end(self, scope: Scope, error: Exception | None) -> Reply:
         """Send `end`, and begin to wait for the outcome if the scope has hooks."""
-        is_waiting = False
         try:
             reply = await scope.end(error)
             scope.settle(aborted="error" in reply)
             may_commit = "error" not in reply and (self._is_read_only or reply.get("ticket"))
             if scope.hooks and may_commit:
-                run_in_background = scope.agent.runtime.run_in_background
-                self._view_context.run(run_in_background, lambda: run_hooks_after_commit(scope, reply))
-                is_waiting = True
+                run_hooks = functools.partial(run_hooks_after_commit, scope, reply, self._report_outcome)
+                self._view_context.run(scope.agent.runtime.run_in_background, run_hooks)
+                self._is_waiting = True
             return reply
         except AgentLostError:
             scope.settle(aborted=True)
             raise
         finally:
-            if not is_waiting:
+            if not self._is_waiting:
                 waiting_calls.discard(scope)
 
     def _verdict(self, scope: Scope, reply: Reply, status: int, error: Exception | None) -> Verdict:
@@ -339,7 +375,7 @@ class IncomingRequest:
         fields: dict[str, Any] = {"mode": options.mode, "stale_reads": options.stale_reads}
         if not self.carries_transaction and (options.mode != "required" or stand_in()):
             return await Initiator(agent).begin(headers, **fields)
-        check_opening()
+        await check_opening(agent.runtime)
         channel, opening = await agent.open(
             "join", TIMEOUT, method=self._method, route=self.route, headers=headers, **fields
         )

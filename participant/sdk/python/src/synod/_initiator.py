@@ -107,7 +107,7 @@ class Initiator:
         request = incoming.get()
         if request and request.carries_transaction and not request.has_voted:
             raise UsageError("this request is a call of another transaction, so its view needs `join`")
-        check_opening()
+        await check_opening(self._agent.runtime)
         channel, opening = await self._request(
             "begin",
             deadline_ms=to_milliseconds(self._deadline),

@@ -12,7 +12,16 @@ from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseco
 from ._context import Membership, membership, setting, suspended
 from ._database import Branch, Database, Hook, outside, registered_databases
 from ._enlistment import Enlistment, logger
-from ._errors import AbortedError, DeadlineExceededError, RetryableError, UsageError, describe, from_reply, quote
+from ._errors import (
+    AbortedError,
+    DatabaseFailure,
+    DeadlineExceededError,
+    RetryableError,
+    UsageError,
+    describe,
+    from_reply,
+    quote,
+)
 from ._hooks import waiting_calls
 from ._io import Asyncio
 from ._outcome import Progress
@@ -26,6 +35,8 @@ END_GRACE = 20.0
 VISIBILITY_WAIT = 10.0
 # How long the scripts in the reply that opens a scope can be used, since their timeouts are relative.
 OFFER_LIFETIME = 1.0
+# A loop may catch any number of errors, and the application is likely to report one of the last.
+MAX_DATABASE_FAILURES = 32
 
 Kind = Literal["initiator", "callee", "consumer", "step", "barrier"]
 
@@ -42,6 +53,8 @@ class Scope:
         self.is_async = isinstance(agent.runtime, Asyncio)
         self.thread = threading.current_thread()
         self.is_open = True
+        # Whether the scope has ended without a known abort. A callee has then voted to commit.
+        self.has_succeeded = False
         self.began_at = time.time()
         # Limits the wait for a connection. A consumer has none, and waits until its deadline.
         self.lock_timeout: float = (opening.get("lock_timeout_ms") or math.inf) / 1000
@@ -55,8 +68,11 @@ class Scope:
         # Whether a view with `join` has opened this scope. It is an initiator if the request carries no transaction.
         self.is_route = False
         self.is_rollback_only = False
+        # How often code has asked for the scope, as `enlist` and `Transaction.current` do.
+        self.use_count = 0
         self.savepoints = SavepointLog(self.prevent_commit)
         self._hooks: list[tuple[Hook, Effect]] = []
+        self.database_failures: list[DatabaseFailure] = []
         self.deferred_operations: dict[Database[Any], list[Any]] = {}
         # The ORM objects that a retry has created, by id. Holding them keeps the ids from being reused.
         self.created_objects: dict[int, object] = {}
@@ -67,8 +83,8 @@ class Scope:
         if parent := suspended.get():
             self._ancestors.update([parent.scope, *parent.scope._ancestors])
         self._handler_database = handler_database
-        self._opened_at = time.monotonic()
-        self._deadline: float = self._opened_at + opening["timeout_ms"] / 1000
+        self.opened_at = time.monotonic()
+        self._deadline: float = self.opened_at + opening["timeout_ms"] / 1000
         self._owns_channel = True
         self._offers: dict[str, Reply | None] = opening.get("branches") or {}
         # The databases in which a branch would overlap with an earlier one.
@@ -85,7 +101,9 @@ class Scope:
         self._unsettled: list[Enlistment] = []
         # Also held while scripts are taken, so that each branch is either before or after each call and the key.
         self._request_lock = agent.runtime.new_lock()
+        # Also held during a request for a lock, which `_is_locking` then shows.
         self._enlist_lock = agent.runtime.new_lock()
+        self._is_locking = False
 
     @property
     def remaining(self) -> float:
@@ -117,6 +135,10 @@ class Scope:
 
     def has_branch_in(self, database: Database[Any]) -> bool:
         return database in self._enlisted
+
+    def on_driver_error(self, error: BaseException) -> None:
+        if failure := DatabaseFailure.of(error):
+            self.database_failures = [*self.database_failures, failure][-MAX_DATABASE_FAILURES:]
 
     def prevent_commit(self, error: BaseException) -> None:
         if self._failure is None:
@@ -172,13 +194,22 @@ class Scope:
         return reply
 
     async def lock(self, name: str) -> int:
-        async with self._request_lock:
-            unused = {each.database for each in self._enlisted.values() if not each.may_have_statements}
-            branches = {
-                database: report | {"has_statements": database not in unused}
-                for database, report in self._branch_reports.items()
-            }
-            return int((await self._send("lock", name=name, branches=branches))["token"])
+        async with self._enlist_lock, self._request_lock:
+            self._is_locking = True
+            try:
+                unused = {each.database for each in self._enlisted.values() if not each.may_have_statements}
+                branches = {
+                    database: report | {"has_statements": database not in unused}
+                    for database, report in self._branch_reports.items()
+                }
+                return int((await self._send("lock", name=name, branches=branches))["token"])
+            finally:
+                self._is_locking = False
+
+    async def wait_for_lock(self) -> None:
+        if self._is_locking:
+            async with self._enlist_lock:
+                self.check_open()
 
     async def set_key(self, key: str) -> None:
         async with self._request_lock:
@@ -299,7 +330,7 @@ class Scope:
         return bool(self._rejected) if database.name is None else database.name in self._rejected
 
     def _offer_for(self, database: Database[Any]) -> Reply | None:
-        if self._is_rejected(database) or time.monotonic() - self._opened_at > OFFER_LIFETIME:
+        if self._is_rejected(database) or time.monotonic() - self.opened_at > OFFER_LIFETIME:
             return None
         if database.name is not None:
             return self._offers.get(database.name)
@@ -312,7 +343,7 @@ class Scope:
                 "or register this pool with the name of its own database"
             )
         self.may_block_others = True
-        self._branch_reports[name] = {"start_us": round((time.monotonic() - self._opened_at) * 1_000_000)}
+        self._branch_reports[name] = {"start_us": round((time.monotonic() - self.opened_at) * 1_000_000)}
 
     @contextlib.asynccontextmanager
     async def activate(self) -> AsyncIterator[None]:
@@ -386,7 +417,8 @@ class Scope:
         if self.shared_work:
             raise UsageError("work that was passed to `share` is still running; wait for it before the scope ends")
         if self._failure is not None:
-            raise UsageError(f"an earlier error was ignored: {quote(self._failure)}") from self._failure
+            cause = quote(self._failure, self.database_failures)
+            raise UsageError(f"an earlier error was ignored: {cause}") from self._failure
         if any(enlistment.branch.has_open_savepoint for enlistment in self._enlisted.values()):
             raise UsageError("a local transaction was left open; commit it or roll it back before the scope ends")
 
@@ -406,6 +438,7 @@ class Scope:
 
     def settle(self, *, aborted: bool) -> None:
         """Update the ORM's objects. Errors are only logged, because the caller would take them for the outcome."""
+        self.has_succeeded = not aborted
         while self._unsettled:
             enlistment = self._unsettled.pop()
             try:
@@ -435,7 +468,8 @@ class Scope:
         """Report the result to the agent, and return its reply, which may be an error or a worker's next job."""
         self.is_open = False
         timeout = self.remaining + END_GRACE + VISIBILITY_WAIT if error is None else TIMEOUT * 2
-        fields: dict[str, Any] = {"error": None if error is None else self._enlist_failure or describe(error)}
+        described = None if error is None else self._enlist_failure or describe(error, self.database_failures)
+        fields: dict[str, Any] = {"error": described}
         if self.kind in ("initiator", "callee", "consumer"):
             fields["branches"] = self._branch_reports
         if self.kind in ("initiator", "callee") and (undone := self.savepoints.undone()):

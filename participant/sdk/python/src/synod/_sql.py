@@ -1,15 +1,20 @@
 """Classifies a statement by its text. No driver reports what a statement will do before it is sent."""
 
-import functools
 import re
 from typing import Literal, NamedTuple
 
-Kind = Literal["read", "write", "setting", "begin", "end", "savepoint", "release", "rollback_to"]
+from ._builtins import READING_CALLS, READING_PREFIXES
+
+# A "call" is a query that calls an unknown function, so only the server knows whether it writes.
+Kind = Literal["read", "call", "write", "setting", "begin", "end", "savepoint", "release", "rollback_to"]
 
 
 class Statement(NamedTuple):
     kind: Kind
     savepoint: str = ""
+    # The unknown functions of a call, in lower case.
+    functions: frozenset[str] = frozenset()
+    begins_transaction: bool = False
 
 
 _READ = Statement("read")
@@ -17,100 +22,150 @@ _WRITE = Statement("write")
 
 # A longer statement usually has its values in its text, and does not recur.
 _MAX_CACHED_LENGTH = 4096
+_MAX_CACHED_COUNT = 2048
 
-_COMMENTS_AND_STRINGS = re.compile(r"--[^\n]*|/\*(?!!).*?\*/|'[^']*'", re.DOTALL)
+_cache: dict[str, Statement] = {}
+# The reads in the cache. A guard can look here without calling a function.
+known_reads: set[str] = set()
+
+# Comments, psycopg's placeholders and strings, and then quoted names. MySQL runs what is in `/*! */`.
+_QUOTED = r"""--[^\n]*|/\*(?!M?!).*?\*/|%\(\w+\)s|\$(?<!\w\$)(\w*)\$.*?\$\1\$|{string}|("[^"]*"|`[^`]*`)"""
+_STANDARD_QUOTED = re.compile(_QUOTED.format(string="'[^']*'"), re.DOTALL)
+_BACKSLASH_QUOTED = re.compile(_QUOTED.format(string=r"'(?:[^'\\]++|\\.)*'"), re.DOTALL)
+_NOT_WORD = re.compile(r"\W")
+
+# The other patterns are for a statement in lower case, without its comments and strings.
 _FIRST_WORD = re.compile(r"[\s(]*(\w*)")
-_BEGINS_WITH_COLUMN = re.compile(r"\s+(\*\s+FROM\s+)?[\w.\"`]+(,|\s|$)", re.IGNORECASE)
-_WRITING_CLAUSE = re.compile(r"\b(INSERT\s+INTO|DELETE\s+FROM|MERGE\s+INTO|UPDATE\s+(\S+\s+){1,4}SET)\b")
-_SAVEPOINT_NAME = re.compile(r"[\"`]?([^\s\"`]+)[\"`]?\s*$")
+_WRITING_WORD = re.compile(r"(?<![\w\".:@])(?:(for|key)\s+update|update|delete|into(?!\s*@))\b")
+# After these words and after a cast, a name has a list of columns or a precision.
+_CALL = re.compile(r"(\b(?:as|with|recursive)\s++|::\s*+)?(?<![\w\"$])((?:[\w\"$]++\s*+\.\s*+)*+[\w\"$]++)\s*+\(")
+_SAVEPOINT_NAME = re.compile(r"\"?([^\s\"]+)\"?\s*$")
+_ROLLBACK_TO = re.compile(r"\s*rollback\s+((work|transaction)\s+)?to\b")
+_SET_STATEMENT = re.compile(r"\s*set\s+statement\b.*?\bfor\b", re.DOTALL)
+
 _SAVEPOINT_WORD = re.compile(r"savepoint|release|rollback", re.IGNORECASE)
-_ROLLBACK_TO = re.compile(r"\s*ROLLBACK\s+((WORK|TRANSACTION)\s+)?TO\b")
-# A query that does nothing but call a function, which is how PostgreSQL's applications run their routines.
-_FUNCTION_CALL = re.compile(r"\s*SELECT\s+(?:\*\s+FROM\s+(?=[\w.\"]+\()|(?![\s\S]*\bFROM\b))([\w.\"]+)\(")
-_READING_FUNCTION = re.compile(
-    r"(PG_|CURRENT_|TXID_|JSON|TO_|GEN_RANDOM|UUID|REGEXP_|ST_|UTC_)\S*"
-    r"|ABS|AGE|ARRAY|ARRAY_LENGTH|ARRAY_TO_STRING|CAST|CEIL|CHAR_LENGTH|CLOCK_TIMESTAMP|COALESCE|CONCAT|CONCAT_WS"
-    r"|CONNECTION_ID|CONVERT|CONVERT_TZ|COUNT|CURDATE|CURRVAL|CURTIME|DATABASE|DATE|DATE_ADD|DATE_FORMAT|DATE_PART"
-    r"|DATE_SUB|DATE_TRUNC|DATEDIFF|DECODE|ENCODE|EXISTS|EXTRACT|FLOOR|FORMAT|FOUND_ROWS|FROM_UNIXTIME"
-    r"|GENERATE_SERIES|GET_LOCK|GREATEST|HASHTEXT|HEX|IF|IFNULL|LAST_INSERT_ID|LASTVAL|LEAST|LEFT|LENGTH|LOWER"
-    r"|MAKE_DATE|MAKE_INTERVAL|MAKE_TIMESTAMP|MD5|MOD|NEXTVAL|NOW|NULLIF|POWER|RAND|RANDOM|RELEASE_LOCK|REPLACE"
-    r"|RIGHT|ROUND|ROW_COUNT|SET_CONFIG|SHA2|SHA256|SLEEP|SPLIT_PART|SQRT|STATEMENT_TIMESTAMP|STRING_TO_ARRAY"
-    r"|SUBSTR|SUBSTRING|SYSDATE|TIMESTAMPDIFF|TIMEZONE|TRANSACTION_TIMESTAMP|TRIM|TRUNC|UNIX_TIMESTAMP|UNNEST"
-    r"|UPPER|VERSION"
-)
 _UNLOCK = re.compile(r"\b(pg_advisory_unlock(_all)?|RELEASE_LOCK|RELEASE_ALL_LOCKS)\s*\(", re.IGNORECASE)
 
-_QUERIES = ("SELECT", "WITH", "VALUES", "TABLE", "EXPLAIN", "DECLARE")
+_QUERIES = ("select", "with", "values", "table", "explain", "declare")
+_SAVEPOINT_KINDS: dict[str, Kind] = {"savepoint": "savepoint", "release": "release", "rollback": "rollback_to"}
 _KINDS: dict[str, Kind] = {
-    "": "setting",
-    "SET": "setting",
-    "RESET": "setting",
-    "SHOW": "read",
-    "DESCRIBE": "read",
-    "FETCH": "read",
-    "CLOSE": "read",
-    "PRAGMA": "read",
-    "BEGIN": "begin",
-    "START": "begin",
-    "COMMIT": "end",
-    "END": "end",
-    "ROLLBACK": "end",
-    "ABORT": "end",
+    "reset": "setting",
+    "show": "read",
+    "describe": "read",
+    "fetch": "read",
+    "close": "read",
+    "pragma": "read",
+    "begin": "begin",
+    "start": "begin",
+    "commit": "end",
+    "end": "end",
+    "rollback": "end",
+    "abort": "end",
 }
 
 
 def classify(sql: str) -> Statement:
-    """Return what a statement does. Anything unknown counts as a write, and so do several statements with one."""
-    return _classify_cached(sql) if len(sql) <= _MAX_CACHED_LENGTH else _classify(sql)
+    """Return what a string does. Anything unknown counts as a write, and so do several statements with one."""
+    statement = _cache.get(sql)
+    if statement is None:
+        statement = _classify(sql)
+        if len(_cache) >= _MAX_CACHED_COUNT:
+            _cache.clear()
+            known_reads.clear()
+        if len(sql) <= _MAX_CACHED_LENGTH:
+            _cache[sql] = statement
+            if statement.kind == "read":
+                known_reads.add(sql)
+    return statement
 
 
 def may_write(sql: str) -> bool:
-    """Return whether SQL may change data. It misses a function that writes, if a query calls it for a table's rows."""
-    return classify(sql).kind == "write"
+    """Return whether SQL may change data. A query may, unless it calls only built-in functions that change no rows."""
+    return classify(sql).kind in ("write", "call")
+
+
+def unknown_functions(sql: str) -> frozenset[str]:
+    """Return the functions that a query calls, if they are the only reason that it may write."""
+    statement = classify(sql)
+    return statement.functions if statement.kind == "call" else frozenset()
 
 
 def savepoint_statements(sql: str) -> list[Statement]:
     """Return the statements of a string that create, release or roll back a savepoint, in order."""
     if not _SAVEPOINT_WORD.search(sql):
         return []
-    return [each for each in _classify_each(sql) if each.kind in ("savepoint", "release", "rollback_to")]
+    return [each for each in map(_classify_one, _readings(sql)[0].split(";")) if each.savepoint]
 
 
 def releases_session_lock(sql: str) -> bool:
     return _UNLOCK.search(sql) is not None
 
 
+def classify_routine(body: str) -> Statement:
+    """Classify the body of a stored function of MySQL or MariaDB, where `INTO` can also assign to a variable."""
+    code = " ".join(_readings(body))
+    if re.search(r"\b(insert|replace(?!\s*\()|(?<!for )update|delete|call)\b", code):
+        return _WRITE
+    return _classify_calls(code, _READ)
+
+
 def _classify(sql: str) -> Statement:
     # MySQL's drivers put the values in the text, so the cache misses. The usual statements must be fast without it.
-    first_word = sql[:6].upper()
-    if first_word in ("INSERT", "UPDATE", "DELETE"):
+    first_word = sql[:7].upper()
+    if first_word in ("INSERT ", "UPDATE ", "DELETE "):
         return _WRITE
-    if first_word == "SELECT" and ";" not in sql and _BEGINS_WITH_COLUMN.match(sql, 6):
+    if first_word == "SELECT " and "(" not in sql and ";" not in sql and "into" not in sql.lower():
         return _READ
-    first, *others = _classify_each(sql)
-    if _WRITE in others:
-        return _WRITE
-    return _READ if first.kind == "setting" and _READ in others else first
+    statements = [_classify_one(each) for reading in _readings(sql) for each in reading.split(";")]
+    if len(statements) == 1:
+        return statements[0]
+    kinds = [each.kind for each in statements]
+    by_priority: list[Kind] = ["write", "call", *(kind for kind in kinds if kind != "setting"), "setting"]
+    return Statement(
+        next(kind for kind in by_priority if kind in kinds),
+        functions=frozenset().union(*(each.functions for each in statements)),
+        begins_transaction="begin" in kinds,
+    )
 
 
-_classify_cached = functools.lru_cache(maxsize=1024)(_classify)
+def _readings(sql: str) -> list[str]:
+    """Return SQL in lower case, without its comments and strings.
+
+    Whether a backslash escapes a quote depends on the server and its settings, so there may be two results.
+    """
+    patterns = [_STANDARD_QUOTED, _BACKSLASH_QUOTED] if "\\'" in sql else [_STANDARD_QUOTED]
+    readings = [pattern.sub(_without_content, sql).lower() for pattern in patterns]
+    return [reading for reading in readings if "'" not in reading] or readings
 
 
-def _classify_each(sql: str) -> list[Statement]:
-    return [_classify_one(each) for each in _COMMENTS_AND_STRINGS.sub(" ", sql).upper().split(";")]
+def _without_content(quoted: re.Match[str]) -> str:
+    name = quoted[2]
+    return f' "{_NOT_WORD.sub("_", name[1:-1])}" ' if name else " "
 
 
 def _classify_one(sql: str) -> Statement:
+    # MariaDB has `SET STATEMENT settings FOR statement`.
+    if prefix := _SET_STATEMENT.match(sql):
+        return _classify_one(sql[prefix.end() :])
     word = match[1] if (match := _FIRST_WORD.match(sql)) else ""
     if word in _QUERIES:
-        call = _FUNCTION_CALL.match(sql)
-        calls_routine = call is not None and not _READING_FUNCTION.fullmatch(call[1])
-        return _WRITE if calls_routine or _WRITING_CLAUSE.search(sql) else _READ
-    # MariaDB has `SET STATEMENT ... FOR UPDATE ...`.
-    if word == "SET" and _WRITING_CLAUSE.search(sql):
-        return _WRITE
-    if word in ("SAVEPOINT", "RELEASE") or _ROLLBACK_TO.match(sql):
-        kinds: dict[str, Kind] = {"SAVEPOINT": "savepoint", "RELEASE": "release", "ROLLBACK": "rollback_to"}
+        writes = any(not clause[1] for clause in _WRITING_WORD.finditer(sql))
+        return _WRITE if writes else _classify_calls(sql, _READ)
+    if word == "set" or not sql.strip():
+        return _classify_calls(sql, Statement("setting"))
+    if word in ("savepoint", "release") or _ROLLBACK_TO.match(sql):
         name = _SAVEPOINT_NAME.search(sql)
-        return Statement(kinds[word], name[1] if name else "")
-    return Statement(_KINDS.get(word, "write"))
+        return Statement(_SAVEPOINT_KINDS[word], name[1] if name else "")
+    kind = _KINDS.get(word, "write")
+    return Statement(kind, begins_transaction=kind == "begin")
+
+
+def _classify_calls(sql: str, otherwise: Statement) -> Statement:
+    names = {"".join(name.split()) for declaration, name in _CALL.findall(sql) if not declaration}
+    unknown = frozenset(name.replace('"', "") for name in names if not _is_reading(name))
+    return Statement("call", functions=unknown) if unknown else otherwise
+
+
+def _is_reading(function: str) -> bool:
+    name = function.removeprefix("pg_catalog.")
+    return name in READING_CALLS or (name.startswith(READING_PREFIXES) and "." not in name)

@@ -66,7 +66,7 @@ class _BaseStep:
             stored = to_json(output) if "confirm" in self._handlers else None
         except Exception as error:
             with contextlib.suppress(AbortedError):
-                await scope.request("tried", id=step["id"], error=describe(error))
+                await scope.request("tried", id=step["id"], error=describe(error, scope.database_failures))
             raise
         await scope.request("tried", id=step["id"], output=stored)
         return output
@@ -107,7 +107,7 @@ async def guard(
             "a barrier commits on its own, so it cannot be part of a transaction or handler; "
             "run it in a step's try, or in `with synod.outside():`"
         )
-    check_opening()
+    await check_opening(agent.runtime)
     channel, reply = await agent.open(
         "barrier",
         BARRIER_TIMEOUT,

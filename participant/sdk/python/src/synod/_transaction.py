@@ -47,7 +47,7 @@ class _BaseCall:
         if not self._is_finished and isinstance(error, Exception):
             with contextlib.suppress(AbortedError):
                 details = {"retryable": isinstance(error, retry_on), "unsent": is_unsent(error)}
-                await self._report(error=describe(error) | details)
+                await self._report(error=describe(error, self._scope.database_failures) | details)
 
 
 class Call(_BaseCall):

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from ._agent import POLL_TIMEOUT, RECONNECT_DELAY, Agent, Channel, Reply, to_milliseconds
+from ._context import enclosing_transactions
 from ._enlistment import logger
 from ._errors import SynodError
 from ._opening import check_opening
@@ -66,6 +67,8 @@ class Worker:
         self.has_started = False
 
     async def run(self) -> None:
+        # The workers may have been started inside a local transaction.
+        enclosing_transactions.set(())
         fields: Reply = {**self._subscription.fields, "timeout_ms": to_milliseconds(self._subscription.timeout)}
         if self._subscription.is_batch:
             fields["batch"] = True
@@ -117,7 +120,7 @@ class Worker:
 
 async def run_job(scope: Scope, subscription: Subscription, job: Job) -> None:
     """Run the handler of messages, a confirm or a cancel, and commit its local transaction."""
-    check_opening()
+    await check_opening(scope.agent.runtime)
     with continue_trace(_trace_headers_of(job)):
         async with scope.activate():
             await subscription.handle(job)

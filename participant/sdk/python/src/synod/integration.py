@@ -21,8 +21,9 @@ from ._marks import ViewMark, check_views, mark_of
 from ._patching import wrap_method
 from ._publish import Publication, PublishManyOptions, PublishOptions
 from ._responses import add_status_reader
+from ._routines import FunctionCalls
 from ._savepoints import Savepoint, watch_savepoints
-from ._sql import may_write
+from ._sql import may_write, unknown_functions
 from ._stand_in import StandIn, stand_in
 from ._versions import require_interfaces, require_tested_version, require_version
 
@@ -32,6 +33,7 @@ __all__ = [
     "Branch",
     "Database",
     "EngineName",
+    "FunctionCalls",
     "Hook",
     "IncomingRequest",
     "Publication",
@@ -58,6 +60,7 @@ __all__ = [
     "require_version",
     "run_blocking",
     "stand_in",
+    "unknown_functions",
     "wait_for_hooks",
     "watch_savepoints",
     "wrap_method",

@@ -5,7 +5,7 @@ import functools
 import inspect
 import itertools
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from typing import Any, Literal, Self, Unpack, cast
 
 from psycopg import AsyncConnection, Connection, Error
@@ -179,6 +179,8 @@ class _RegisteredPool(Database["_PsycopgBranch"]):
                 conn.cancel_safe()
 
         def wait(*args: Any, **kwargs: Any) -> Any:
+            if not self.needs_checks():
+                return type(conn).wait(conn, *args, **kwargs)
             self.check_unenlisted()
             # An async statement is cancelled with its task at the deadline.
             with contextlib.nullcontext() if self.is_async else self.outside_deadline(cancel):
@@ -263,7 +265,12 @@ class _PsycopgBranch(Branch):
         # After a stray ROLLBACK, the driver would begin a transaction that the work could commit.
         if self.conn.pgconn.transaction_status == TransactionStatus.IDLE and in_scope():
             self.reject("the work ended its local transaction with SQL; use `with conn.transaction():`")
-        return type(self.conn).wait(self.conn, *args, **kwargs)
+        wait = functools.partial(type(self.conn).wait, self.conn, *args, **kwargs)
+        return self._after_lock(wait) if isinstance(self.conn, AsyncConnection) else wait()
+
+    async def _after_lock(self, wait: Callable[[], Awaitable[Any]]) -> Any:
+        await self.wait_for_lock()
+        return await wait()
 
     async def _close_cursors(self) -> None:
         for cursor in list(self.cursors):

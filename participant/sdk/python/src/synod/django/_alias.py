@@ -183,6 +183,8 @@ class LocalAlias(Database[Any]):
             check_no_transaction(connection)
 
     def is_local(self, connection: object) -> bool:
+        if getattr(connection, "alias", None) == self._alias:
+            return True
         own = connections[self._alias].connection
         # A tracer may have wrapped the connection.
         return getattr(own, "__wrapped__", own) is connection

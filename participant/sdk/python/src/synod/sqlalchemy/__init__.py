@@ -158,7 +158,7 @@ def _publish(session: object, publication: Publication) -> None:
         raise UsageError(f"`publish` takes a Session or a Connection, not a {type(session).__name__}")
     connection = session if isinstance(session, Connection) else session.connection()
     if branch := branch_of(connection):
-        branch.has_uncommitted_writes = True
+        branch.uncommitted.has_writes = True
         branch.on_write()
     else:
         reject_in_scope(f"a {type(session).__name__} was given to `publish`")

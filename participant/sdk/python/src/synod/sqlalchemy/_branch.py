@@ -1,7 +1,8 @@
 """A branch whose handle is a session of the application's own class."""
 
 import contextlib
-from collections.abc import Callable
+import dataclasses
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Literal, Self, TypeVar, cast
 
@@ -9,8 +10,19 @@ from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.exc import ObjectDeletedError
 
-from .. import UsageError
-from ..integration import Branch, EngineName, Hook, check_object_saved, claim_connection, may_write, watch_savepoints
+from .. import UsageError, in_scope
+from ..integration import (
+    Branch,
+    EngineName,
+    FunctionCalls,
+    Hook,
+    check_object_saved,
+    claim_connection,
+    may_write,
+    run_blocking,
+    unknown_functions,
+    watch_savepoints,
+)
 from ._drivers import Driver, MySqlDriver, driver_for, engine_name
 
 T = TypeVar("T")
@@ -26,6 +38,23 @@ def pending_objects(session: Session) -> list[object]:
     return [*session.new, *session.deleted, *filter(session.is_modified, session.dirty)]
 
 
+@dataclasses.dataclass
+class _Uncommitted:
+    """What the application has sent since it last called `commit`."""
+
+    has_writes: bool = False
+    calls: FunctionCalls | None = None
+
+    def clear(self) -> None:
+        self.has_writes = False
+        self.calls = None
+
+    def roll_back_to(self, before: "_Uncommitted") -> None:
+        self.has_writes &= before.has_writes
+        if self.calls is not before.calls:
+            self.calls = None
+
+
 class SessionBranch(Branch):
     _connection: Connection
     _driver: Driver
@@ -38,13 +67,12 @@ class SessionBranch(Branch):
         self.factory = factory
         # A Session or an AsyncSession.
         self.handle: Any = None
-        # Whether the application has written since it last called `commit`.
-        self.has_uncommitted_writes = False
+        self.uncommitted = _Uncommitted()
         # If it is set, the scope fails with this message unless the application has called `commit`.
         self.uncommitted_error: str | None = None
         self.is_finishing = False
-        # For each open savepoint, the value of `has_uncommitted_writes` when it began.
-        self._had_uncommitted_writes: list[bool] = []
+        # For each open savepoint, what was uncommitted when it began.
+        self._uncommitted_before: list[_Uncommitted] = []
         self._has_begun = False
         self._after_commit = _DeferredListeners(())
 
@@ -71,7 +99,7 @@ class SessionBranch(Branch):
         if timeout is not None and isinstance(self._driver, MySqlDriver):
             return await self._call(self._driver.run_within, sql, timeout)
         value = await self._call(self._driver.run, sql)
-        self.has_uncommitted_writes = False
+        self.uncommitted.clear()
         self._has_begun = True
         return value
 
@@ -88,14 +116,18 @@ class SessionBranch(Branch):
     async def close(self, *, failed: bool) -> None:
         await self._call(self._close, failed)
 
+    def has_uncommitted_writes(self) -> bool:
+        calls = self.uncommitted.calls
+        return self.uncommitted.has_writes or (calls is not None and run_blocking(calls.may_have_written(self._query)))
+
     def on_savepoint_begin(self) -> None:
-        self._had_uncommitted_writes.append(self.has_uncommitted_writes)
+        self._uncommitted_before.append(dataclasses.replace(self.uncommitted))
         super().on_savepoint_begin()
 
     def on_savepoint_end(self, *, rolled_back: bool) -> None:
-        had_uncommitted_writes = self._had_uncommitted_writes.pop()
+        before = self._uncommitted_before.pop()
         if rolled_back:
-            self.has_uncommitted_writes &= had_uncommitted_writes
+            self.uncommitted.roll_back_to(before)
         super().on_savepoint_end(rolled_back=rolled_back)
 
     def settle(self, *, aborted: bool) -> None:
@@ -115,6 +147,9 @@ class SessionBranch(Branch):
         from sqlalchemy.util import greenlet_spawn
 
         return await greenlet_spawn(function, *args)
+
+    async def _query(self, sql: str) -> Sequence[Sequence[Any]]:
+        return self._connection.exec_driver_sql(sql).all()
 
     def _create_session(self, connection: Any, join_mode: str) -> None:
         self.handle = self.factory(bind=connection, join_transaction_mode=join_mode, close_resets_only=False)
@@ -141,6 +176,7 @@ class SessionBranch(Branch):
 
     def _connection_listeners(self) -> dict[str, Callable[..., object]]:
         return {
+            "before_cursor_execute": self._before_statement,
             "after_cursor_execute": self._after_statement,
             "begin": self._reject_end,
             "commit": self._reject_end,
@@ -184,7 +220,7 @@ class SessionBranch(Branch):
     def _finish(self) -> None:
         if self._session.get_transaction() is not self._root or not self._root.is_active:
             raise UsageError(ENDED)
-        if self.uncommitted_error and self.has_uncommitted_writes:
+        if self.uncommitted_error and self.has_uncommitted_writes():
             raise UsageError(self.uncommitted_error)
         self.is_finishing = True
         # This is the first half of `commit`: its listeners and last flushes. The session then rejects statements.
@@ -213,12 +249,26 @@ class SessionBranch(Branch):
                 self._connection.invalidate()
             type(self._session).close(self._session)
 
+    def _before_statement(self, connection: Connection, cursor: object, sql: str, *_: object) -> None:
+        self.check_statement()
+        self.check_sql(sql)
+        if self.bind.dialect.is_async:
+            cast(Any, connection.connection.dbapi_connection).run_async(lambda _: self.wait_for_lock())
+        functions = unknown_functions(sql)
+        # The agent's scripts do not count as being in the scope.
+        if functions and in_scope() and not self.uncommitted.has_writes:
+            if self.uncommitted.calls is None:
+                calls = FunctionCalls(connection.dialect.name)
+                run_blocking(calls.start_counting(self._query))
+                self.uncommitted.calls = calls
+            self.uncommitted.calls.names |= functions
+
     def _after_statement(
         self, connection: Connection, cursor: Any, statement: str, parameters: object, context: Any, executemany: bool
     ) -> None:
         if not may_write(statement):
             return
-        self.has_uncommitted_writes = True
+        self.uncommitted.has_writes |= not unknown_functions(statement)
         if self.engine == "mysql" and not connection.dialect.is_async and cursor.description:
             cursor.close = partial(self._close_cursor, cursor.close)
 
@@ -284,7 +334,7 @@ class _SessionOverrides:
         self._session.flush()
         if self._local_transactions:
             self._local_transactions[-1].commit()
-        self._branch.has_uncommitted_writes = False
+        self._branch.uncommitted.clear()
         # Existing code relies on this to see what its SQL statements and triggers have changed.
         if self._session.expire_on_commit:
             self._session.expire_all()
@@ -296,7 +346,7 @@ class _SessionOverrides:
             self._class.rollback(self._session)
 
     def close(self) -> None:
-        if self._branch.has_uncommitted_writes or pending_objects(self._session):
+        if pending_objects(self._session) or self._branch.has_uncommitted_writes():
             message = (
                 "the work closed its enlisted session with uncommitted changes, which discards them; "
                 "call `commit` first, or let the scope close the session"
@@ -329,7 +379,7 @@ class _SessionOverrides:
     def _after_transaction(self, _: Session, transaction: SessionTransaction) -> None:
         if transaction in self._local_transactions:
             self._local_transactions.remove(transaction)
-            self._branch.has_uncommitted_writes = False
+            self._branch.uncommitted.clear()
 
 
 class _DeferredListeners:

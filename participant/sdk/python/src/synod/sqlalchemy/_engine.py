@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from typing import Any, cast
 
 import sqlalchemy
-from sqlalchemy import Connection, Engine, NullPool, Pool, QueuePool, event, inspect
+from sqlalchemy import Connection, Dialect, Engine, NullPool, Pool, QueuePool, RootTransaction, event, inspect
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransaction, SessionTransactionOrigin, object_session
 from sqlalchemy.orm.attributes import instance_state
@@ -82,11 +82,10 @@ class RegisteredEngine(Database[SessionBranch]):
             yield
 
     def _guard(self, engine: Engine) -> None:
-        self._guard_pool(engine)
-        event.listen(engine, "engine_disposed", self._guard_pool)
-        event.listen(engine, "before_cursor_execute", self._before_statement)
-        event.listen(engine, "after_cursor_execute", self._after_statement)
-        event.listen(engine, "commit", self._before_commit)
+        # A listener for any of the engine's events would make each statement about 10% slower.
+        self._guard_pool(engine.pool)
+        for name in ("do_execute", "do_execute_no_params", "do_executemany"):
+            self._guard_statements(engine.dialect, name)
 
     async def open_branch(self, bind: Any, factory: Any, timeout: float) -> SessionBranch:
         token = _checkout_timeout.set(timeout)
@@ -128,39 +127,56 @@ class RegisteredEngine(Database[SessionBranch]):
                 if _unenlisted_database(session, instance) is self:
                     reject_in_scope(f"a session held changes to a {type(instance).__name__}")
 
-    def _guard_pool(self, engine: Engine) -> None:
+    def _guard_pool(self, pool: Pool) -> Pool:
         """Check before the wait for a connection. The pool's `checkout` event fires only after it."""
 
         def guarded_connect(connect: Callable[[], Any]) -> Any:
             self.check_unenlisted()
             return connect()
 
-        wrap_method(engine.pool, "connect", guarded_connect)
-        vars(engine.pool)["_synod_database"] = self
+        wrap_method(pool, "connect", guarded_connect)
+        # The engine's `dispose` replaces its pool.
+        wrap_method(pool, "recreate", lambda recreate: self._guard_pool(recreate()))
+        vars(pool)["_synod_database"] = self
         # An async checkout is cancelled instead.
-        if isinstance(engine.pool, QueuePool) and not self.is_async:
-            _limit_checkouts(engine.pool)
+        if isinstance(pool, QueuePool) and not self.is_async:
+            _limit_checkouts(pool)
+        return pool
 
-    def _before_statement(self, connection: Connection, cursor: object, sql: str, *_: object) -> None:
-        if branch := branch_of(connection):
-            branch.check_statement()
-            branch.check_sql(sql)
-        else:
-            self.check_unenlisted()
+    def _guard_statements(self, dialect: Dialect, name: str) -> None:
+        own = vars(dialect).get(name)
 
-    def _after_statement(self, *_: object) -> None:
-        self.check_outside_deadline()
+        def guarded(*args: Any, **kwargs: Any) -> None:
+            # SQLAlchemy passes the execution context last.
+            is_checked = self.needs_checks() and not _is_in_branch(kwargs.get("context", args[-1]))
+            if is_checked:
+                self.check_unenlisted()
+            if own:
+                own(*args, **kwargs)
+            else:
+                getattr(type(dialect), name)(dialect, *args, **kwargs)
+            if is_checked:
+                self.check_outside_deadline()
 
-    def _before_commit(self, connection: Connection) -> None:
-        if branch_of(connection):
-            return
+        vars(dialect)[name] = guarded
+
+
+def _is_in_branch(execution_context: object) -> bool:
+    return branch_of(getattr(execution_context, "root_connection", None)) is not None
+
+
+def _check_commit(commit: Callable[[RootTransaction], None], transaction: RootTransaction) -> None:
+    connection = transaction.connection
+    database = database_of(connection)
+    if database and database.needs_checks() and transaction.is_active and not branch_of(connection):
         try:
-            self.check_unenlisted()
-            self.check_outside_deadline()
+            database.check_unenlisted()
+            database.check_outside_deadline()
         except SynodError:
-            # After an error in this listener, SQLAlchemy would return the connection to its pool without a rollback.
+            # The application may catch the error, and commit again after the scope.
             connection.invalidate()
             raise
+    commit(transaction)
 
 
 def database_of(bind: Any) -> RegisteredEngine | None:
@@ -232,6 +248,7 @@ def _listen_to_orm() -> None:
     event.listen(Session, "after_transaction_create", _remember_session)
     event.listen(Session, "before_attach", _check_change)
     event.listen(Mapper, "init", lambda instance, *_: on_object_created(instance))
+    wrap_method(RootTransaction, "commit", _check_commit)
     _intercept_changes()
 
 

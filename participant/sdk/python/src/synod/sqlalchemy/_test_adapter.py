@@ -121,7 +121,7 @@ class LocalBranch(SessionBranch):
             self._sqlite = _SharedSqlite.of(self._connection)
             self._sqlite.branches.append(self)
         self._attach()
-        self.has_uncommitted_writes = False
+        self.uncommitted.clear()
         return []
 
     def _begin_on_sqlite(self) -> None:
