@@ -3,14 +3,17 @@ import contextlib
 from concurrent.futures import ThreadPoolExecutor
 from typing import Annotated
 
+import anyio
+import httpx
 import pytest
-from fastapi import APIRouter, BackgroundTasks, Depends, FastAPI, Request, Response
+from fastapi import APIRouter, BackgroundTasks, Depends, FastAPI, HTTPException, Request, Response
 from pydantic import BaseModel
 from sqlalchemy import text
 from sqlalchemy.orm import Session
-from support import DEBIT, OPEN_ACCOUNT, Abort, Account, call_unavailable_service, registered_engine, serve
+from support import DEBIT, OPEN_ACCOUNT, Abort, Account, call_unavailable_service, registered_engine, serve, wait_until
 
 import synod
+import synod.httpx
 from synod.fastapi import SynodMiddleware, SynodRoute
 from synod.sqlalchemy import async_enlist, enlist
 
@@ -293,3 +296,103 @@ def test_background_task_of_an_optional_route_needs_its_commit(app, client):
     with serve(app) as http:
         assert [http.post(f"/{status}").status_code for status in (409, 201)] == [409, 201]
     assert sent == [201]
+
+
+def notifier(events, is_async):
+    """Return a dependency that records how it ends."""
+
+    def notify(id: str):
+        try:
+            yield
+            events.append(f"sent {id}")
+        except Exception as error:
+            events.append(f"{id}: {'aborted' if isinstance(error, synod.AbortedError) else repr(error)}")
+            raise
+
+    async def async_notify(id: str):
+        with contextlib.contextmanager(notify)(id), anyio.fail_after(60):
+            yield
+
+    return async_notify if is_async else notify
+
+
+@pytest.mark.parametrize("is_async_view", [False, True])
+@pytest.mark.parametrize("is_async_dependency", [False, True])
+def test_dependency_of_a_callee_resumes_after_the_outcome(app, client, caplog, is_async_view, is_async_dependency):
+    events = []
+
+    def order(id: str):
+        if id == "raised":
+            raise HTTPException(409)
+        return Response(status_code=409 if id == "refused" else 200)
+
+    async def async_order(id: str):
+        return order(id)
+
+    view = synod.AsyncClient().join(async_order) if is_async_view else client.join(order)
+    app.post("/{id}", dependencies=[Depends(notifier(events, is_async_dependency))])(view)
+    with serve(app) as http:
+        with pytest.raises(Abort), client.transaction():
+            http.post("/aborted")
+            raise Abort
+        with client.transaction() as txn:
+            for id in ("discarded", "raised", "refused"):
+                txn.discard(http.post(f"/{id}"))
+            http.post("/committed")
+            assert "sent committed" not in events
+        wait_until(lambda: len(events) == 5)
+    raised = f"raised: {HTTPException(409)!r}"
+    assert sorted(events) == ["aborted: aborted", "discarded: aborted", raised, "refused: aborted", "sent committed"]
+    assert "a dependency failed" not in caplog.text
+
+
+def test_dependency_that_uses_the_transaction_exits_inside_it(app, client, engine, balances):
+    events = []
+
+    def get_db():
+        return enlist(engine)
+
+    def get_repository(db: Annotated[Session, Depends(get_db)]):
+        return lambda: db.execute(text(OPEN_ACCOUNT))
+
+    def audit(write: Annotated[object, Depends(get_repository)]):
+        yield
+        write()
+
+    def debit():
+        yield
+        enlist(engine).execute(text(DEBIT))
+
+    def open_account_later():
+        yield
+        with engine.begin() as connection:
+            connection.execute(text("INSERT INTO accounts (balance) VALUES (7)"))
+
+    others = [Depends(notifier(events, False)), Depends(open_account_later)]
+    dependencies = [Depends(get_db), *others, Depends(audit), Depends(debit, scope="function")]
+    app.post("/{id}", dependencies=dependencies)(client.join(lambda: None))
+    with serve(app) as http, client.transaction():
+        http.post("/17")
+        assert events == []
+    assert (events, balances()) == (["sent 17"], [90, 5, 7])
+
+
+@pytest.mark.parametrize("mode", ["optional", "read_only"])
+def test_dependency_follows_the_outcome_in_every_mode_and_in_one_process(app, synod_agent, mode):
+    events, client = [], synod.AsyncClient()
+
+    @app.post("/{id}", dependencies=[Depends(notifier(events, True))])
+    @client.join(mode=mode)
+    async def order(id: int):
+        return Response(status_code=id)
+
+    async def main():
+        transport = synod.httpx.AsyncTransport(httpx.ASGITransport(app))
+        async with httpx.AsyncClient(transport=transport, base_url="http://orders") as http:
+            await http.post("/409")
+            await http.post("/200")
+            await client.transactional(http.post)("/201")
+            await asyncio.to_thread(wait_until, lambda: len(events) == 3)
+
+    asyncio.run(main())
+    assert sorted(events) == ["409: aborted", "sent 200", "sent 201"]

@@ -1,7 +1,6 @@
 """The integration for FastAPI: `app.add_middleware(SynodMiddleware)` and `APIRouter(route_class=SynodRoute)`."""
 
 import contextlib
-import functools
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from typing import Any, cast
 
@@ -12,8 +11,8 @@ from fastapi import Request, Response
 from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from . import UsageError, asgi
-from .integration import (
+from .. import UsageError, asgi
+from ..integration import (
     IncomingRequest,
     ViewMark,
     check_views,
@@ -23,13 +22,11 @@ from .integration import (
     require_version,
     run_blocking,
 )
+from ._dependencies import respond, respond_as_callee
 
 __all__ = ["SynodMiddleware", "SynodRoute"]
 
 require_version("FastAPI", fastapi.__version__, minimum=(0, 141), below=(1, 0))
-
-# Where FastAPI collects the exit code of dependencies with `yield`, outermost first. These keys are not public.
-_EXIT_STACKS = ("fastapi_inner_astack", "fastapi_function_astack")
 
 # The limit on a blocking route's concurrent scopes, each of which occupies a thread. It is FastAPI's default for views.
 _MAX_BLOCKING_SCOPES = 40
@@ -41,7 +38,8 @@ class SynodRoute(fastapi.routing.APIRoute):
     """Extends the scope of a view that is marked with `transactional` or `join`. Other views are unaffected.
 
     The scope covers the dependencies, including their code after `yield`, the view and the serialization. It ends
-    before the response is sent, so background tasks run outside it; with `join`, only after the commit.
+    before the response is sent, so background tasks run outside it; with `join`, only after the commit. With `join`,
+    a dependency that does not use the transaction also resumes only after the outcome, and gets an abort raised.
     A status of 400 or above aborts the transaction.
     `labels` gets the path parameters, because the view's arguments do not exist yet when the transaction begins.
     """
@@ -61,7 +59,13 @@ class SynodRoute(fastapi.routing.APIRoute):
                     "transaction; add `app.add_middleware(SynodMiddleware)`"
                 )
             incoming.route = f"{request.method} {self.path}"
-            work = functools.partial(_respond, handler, request)
+
+            async def work() -> Response:
+                if not mark.joins:
+                    return await respond(handler, request, contextlib.AsyncExitStack())
+                is_worker_thread = (lambda: False) if mark.is_async else _is_worker_thread
+                return await respond_as_callee(handler, request, incoming, is_worker_thread)
+
             if mark.is_async:
                 response = await mark.run(work, (), request.path_params)
             else:
@@ -97,21 +101,6 @@ class SynodMiddleware(asgi.SynodMiddleware):
                 raise
             self._has_checked_routes = True
         await super().__call__(scope, receive, send)
-
-
-async def _respond(handler: _Handler, request: Request) -> Response:
-    """Run FastAPI's handler, and then the exit code of its dependencies, which would otherwise follow the response."""
-    response = None
-    async with contextlib.AsyncExitStack() as stacks:
-        for key in _EXIT_STACKS:
-            if key not in request.scope:
-                raise UsageError(f"FastAPI {fastapi.__version__} is not supported, because its requests lack `{key}`")
-            stacks.callback(request.scope.update, {key: request.scope[key]})
-            request.scope[key] = await stacks.enter_async_context(contextlib.AsyncExitStack())
-        response = await handler(request)
-    if response is None:
-        raise UsageError("a dependency has swallowed the view's exception; raise it again after `yield`")
-    return response
 
 
 def _run_in_thread(mark: ViewMark, work: Callable[[], Awaitable[Response]], request: Request) -> Any:
