@@ -420,6 +420,16 @@ def test_manual_transaction_is_not_taken_over(client, balances):
         execute(DEBIT)
 
 
+def test_rollback_script_is_not_taken_for_a_local_transaction(client, wallets, balances):
+    connection.ensure_connection()
+    with pytest.raises(Abort), client.transaction():
+        execute(DEBIT)
+        raise Abort
+    wallets.count()
+    client.transactional(execute)(DEBIT)
+    assert balances() == [90]
+
+
 @pytest.mark.mysql_only
 @pytest.mark.parametrize("fate", ["closed", "kept", "dropped", "followed"])
 def test_error_after_a_procedures_first_result_fails_the_scope(client, wallets, balances, fate):

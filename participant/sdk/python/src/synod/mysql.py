@@ -1,6 +1,7 @@
 """Runs the agent's scripts on a connection of mysqlclient, PyMySQL or an async driver that is derived from PyMySQL."""
 
 import contextlib
+import contextvars
 import inspect
 import threading
 from collections.abc import Callable
@@ -52,7 +53,8 @@ def run_script_in_thread(conn: Any, sql: str, timeout: float, *, abandon: Callab
             conn.close()
 
     try:
-        threading.Thread(target=execute, name="synod", daemon=True).start()
+        # The context tells the guards that this is a script, and not a local transaction.
+        threading.Thread(target=contextvars.copy_context().run, args=[execute], name="synod", daemon=True).start()
         return result.result(timeout)
     finally:
         if not result.done():
