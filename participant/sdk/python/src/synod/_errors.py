@@ -166,7 +166,7 @@ def describe(error: BaseException, earlier: Sequence[DatabaseFailure] = ()) -> d
     failures = [*filter(None, map(DatabaseFailure.of, _handled_before(error))), *reversed(earlier)]
     quotes = [(start, failure) for failure in failures if (start := failure.position_in(message)) is not None]
     own_message = message[: min((start for start, _ in quotes), default=None)]
-    own_fields = {} if _type_name(error)[0] in _DATABASE_LIBRARIES else {"own_message": own_message}
+    own_fields = {} if _is_from_database_library(error) else {"own_message": own_message}
     for cause in causes(error):
         if isinstance(cause, RetryableError) and cause.reason == "overload":
             described["overloaded"] = True
@@ -207,6 +207,10 @@ def _code_of(error: BaseException) -> str | None:
     return str(code) if code else None
 
 
+def _is_from_database_library(error: BaseException) -> bool:
+    return any(f"{type(error).__module__}.".startswith(f"{library}.") for library in _DATABASE_LIBRARIES)
+
+
 def _handled_before(error: BaseException) -> Iterator[BaseException]:
     """Yield an error's causes, including those that it has without `from`, or that `from None` hides."""
     for _ in range(_MAX_CAUSES):
@@ -218,12 +222,12 @@ def _handled_before(error: BaseException) -> Iterator[BaseException]:
 
 
 _MAX_CAUSES = 16
-_MIN_QUOTE_LENGTH = 16
+_MIN_QUOTE_LENGTH = 20
 # The agent removes the path of a whole URL, but urllib3 quotes only the path.
 _BARE_PATH = re.compile(r"(?<=url: )/\S*")
 
 _MYSQL_DRIVERS = ("pymysql", "MySQLdb", "asyncmy")
-_DATABASE_LIBRARIES = (*_MYSQL_DRIVERS, "asyncpg", "django", "psycopg", "psycopg2", "sqlalchemy")
+_DATABASE_LIBRARIES = (*_MYSQL_DRIVERS, "asyncpg", "django.db", "psycopg", "psycopg2", "psycopg_pool", "sqlalchemy")
 _MYSQL_NO_SUCH_SAVEPOINT = "1305"
 _MYSQL_CONNECTION_ERRORS = ("2002", "2003", "2006", "2013")
 
