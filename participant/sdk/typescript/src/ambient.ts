@@ -25,6 +25,11 @@ if (loaded in globalThis) {
 }
 Object.defineProperty(globalThis, loaded, { value: true });
 
+/** For the message of an error that may have hit another request's code. */
+export const queueRemedy =
+  'If this code is unrelated to the transaction, a shared queue or an event emitter has started it in the ' +
+  "transaction's asynchronous context; wrap each job in `AsyncResource.bind` when you add it, or run it in `outside`";
+
 export const ambient = new AsyncLocalStorage<Ambient | undefined>();
 
 /**
@@ -76,13 +81,12 @@ export function findMisuse(action: string, remedy: string): UsageError | undefin
   if (context.scope.hasEnded) {
     return new UsageError(
       `${action} by code that has outlived its transaction; await that code in the transaction and ${remedy}, ` +
-        'or run it in `outside` to commit it alone',
+        `or run it in \`outside\` to commit it alone. ${queueRemedy}`,
     );
   }
   return new UsageError(
     `${action} inside a transaction or handler, and would commit on its own; ${remedy}, ` +
-      'or run it in `outside` to commit it alone. If this code is unrelated to the transaction, a shared queue or an ' +
-      "event emitter has started it in the transaction's asynchronous context; run each of its jobs in `outside`; see " +
+      `or run it in \`outside\` to commit it alone. ${queueRemedy}; see ` +
       'https://synod.example/blob/main/coordinator/docs/develop/typescript/mistakes.md#using-the-pool-without-enlisting-it',
   );
 }

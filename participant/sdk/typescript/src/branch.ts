@@ -90,6 +90,7 @@ export class BranchState implements Branch {
   /** Takes a connection and runs the `begin` script. Returns the driver's handle. */
   async begin(): Promise<object> {
     const { driver, database } = this.#pool;
+    this.#scope.checkOpen();
     // Fail before the wait for a connection, since this transaction's callers may hold all of them.
     let scripts = this.#scope.isRejected(database) ? await this.#scope.takeScripts(database) : undefined;
     const wait = new PoolWait(this.#scope, this.#pool);
@@ -167,16 +168,8 @@ export class BranchState implements Branch {
           'use `txn.savepoint` for a local transaction, or `outside` to commit alone',
       );
     }
-    this.hasStatements = true;
     this.#recordWrite(sql);
-    this.#runningCount++;
-    standIn()?.onBranchActivity(this);
-    try {
-      return await this.#scope.track(() => withoutScope(send));
-    } finally {
-      this.#runningCount--;
-      standIn()?.onBranchActivity(this);
-    }
+    return this.#scope.track(() => this.#scope.lockOrder.afterLocks(() => this.#send(send)));
   }
 
   track<T>(operation: () => PromiseLike<T>): Promise<T> {
@@ -242,6 +235,22 @@ export class BranchState implements Branch {
     throw error;
   }
 
+  async #send<T>(send: () => Promise<T>): Promise<T> {
+    this.#scope.checkOpen();
+    this.hasStatements = true;
+    this.#runningCount++;
+    standIn()?.onBranchActivity(this);
+    try {
+      return await withoutScope(send);
+    } catch (error) {
+      this.#scope.errors.remember(error);
+      throw error;
+    } finally {
+      this.#runningCount--;
+      standIn()?.onBranchActivity(this);
+    }
+  }
+
   async #acquireSlot(wait: PoolWait): Promise<void> {
     try {
       await wait.acquireSlot();
@@ -304,9 +313,11 @@ export class BranchState implements Branch {
       await this.#execute(`RELEASE SAVEPOINT ${oldest.name}`).catch((error) => this.#scope.fail(error));
   }
 
-  async #execute(sql: string): Promise<void> {
-    this.#scope.checkOpen();
-    await withoutScope(() => this.#held?.connection.execute(sql));
+  #execute(sql: string): Promise<void> {
+    return this.#scope.lockOrder.afterLocks(async () => {
+      this.#scope.checkOpen();
+      await withoutScope(() => this.#held?.connection.execute(sql));
+    });
   }
 
   #takeConnection(): HeldConnection | undefined {

@@ -2,7 +2,7 @@ import { Agent, type AgentOptions } from './agent.ts';
 import { ambient, findMisuse, outside } from './ambient.ts';
 import type { DatabaseOptions } from './database.ts';
 import { guardInstalledDrivers } from './driver-guards.ts';
-import { chooseError, describe, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
+import { chooseError, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
 import { addClient, closeHints } from './hints.ts';
 import { waitForHooks } from './hooks.ts';
 import {
@@ -14,6 +14,7 @@ import {
   wholeMs,
 } from './initiator.ts';
 import { type Json, toJson } from './json.ts';
+import { guardInstalledLibraries } from './library-guards.ts';
 import { checkNoLocalTransaction } from './local-transactions.ts';
 import { setDefaultLog } from './public-errors.ts';
 import { ownSavepoints } from './savepoints.ts';
@@ -76,6 +77,7 @@ export class Synod {
     this.#agent = new Agent(options);
     addClient(this.#agent);
     guardInstalledDrivers();
+    guardInstalledLibraries();
     if (options.onError) setDefaultLog(this.#agent.onError);
     internals.set(this, { agent: this.#agent, subscriptions: this.#subscriptions });
   }
@@ -254,7 +256,7 @@ async function runTry<Input, Output>(
     output = await ambient.run({ kind: 'outside', scope }, async () => await definition.try(input, context));
     stored = definition.confirm && toJson(output);
   } catch (error) {
-    await scope.request({ op: 'tried', id, error: describe(error) }).catch(() => {});
+    await scope.request({ op: 'tried', id, error: scope.errors.describe(error) }).catch(() => {});
     throw error;
   }
   await scope.request({ op: 'tried', id, output: stored });

@@ -1,8 +1,10 @@
 /** The rules for every connection of a guarded driver, whether or not its pool is registered. */
 
-import { ambient } from './ambient.ts';
+import { executionAsyncResource } from 'node:async_hooks';
+import { ambient, queueRemedy } from './ambient.ts';
 import type { Engine } from './database.ts';
 import { UsageError } from './errors.ts';
+import { handOver, meetExpectation } from './expected-transactions.ts';
 import { type LocalTransaction, markLocalTransaction } from './local-transactions.ts';
 import { mayWrite } from './sql.ts';
 import { isTestTransaction } from './stand-in.ts';
@@ -25,6 +27,12 @@ const owners = new WeakMap<object, 'pool' | 'branch' | undefined>();
 
 /** The latest local transaction of each connection, until the application ends it. */
 const localTransactions = new WeakMap<object, LocalTransaction>();
+
+/** The same transactions. One whose connection was lost stays here until the set is pruned. */
+const unended = new Set<LocalTransaction>();
+
+/** More than the connections of a process, so that pruning is rare. */
+const maxUnended = 4_096;
 
 const beginning = /^\s*(?:\/\*.*?\*\/\s*)*(?:begin|start\s+transaction)\b/is;
 const ending = /^\s*(?:commit|end|rollback|abort)(?:\s+(?:work|transaction))?[\s;]*$/i;
@@ -59,7 +67,7 @@ export function admitStatement<Connection extends object>(
   if (!owner) {
     const database = reader.databaseOf(connection) ?? '';
     if (localDatabases.has(database)) return undefined;
-    const misuse = rejectInScope(reader.library, database);
+    const misuse = rejectInScope(reader, database, sql);
     if (misuse) return misuse;
   }
   followTransaction(reader, connection, sql);
@@ -68,17 +76,33 @@ export function admitStatement<Connection extends object>(
 
 /** Forgets the local transaction of a connection that is being closed. */
 export function endLocalTransaction(connection: object): void {
+  const transaction = localTransactions.get(connection);
+  if (transaction) unended.delete(transaction);
   localTransactions.delete(connection);
 }
 
-function rejectInScope(library: string, database: string): UsageError | undefined {
+/** Returns whether the running code is a tick of an interval that began in a scope, as an exporter's may. */
+export function isRecurringWork(): boolean {
+  return ambient.getStore()?.kind === 'scope' && Boolean(Object(executionAsyncResource())._repeat);
+}
+
+function rejectInScope(
+  { library, engine }: Pick<ConnectionReader<object>, 'library' | 'engine'>,
+  database: string,
+  sql: string,
+): UsageError | undefined {
   const context = ambient.getStore();
-  // A library's timer keeps the context of the scope that first used it, but is no part of that scope's work.
-  if (context?.kind !== 'scope' || !context.scope.isWorking) return undefined;
+  if (context?.kind !== 'scope' || isRecurringWork()) return undefined;
+  // A library's background loop keeps the context of the scope that first used it. It must not be stopped forever.
+  const isLateWrite = context.scope.hasJustAborted && mayWrite(engine, sql);
+  if (!context.scope.isWorking && !isLateWrite) return undefined;
+  const when = context.scope.isWorking
+    ? 'inside a transaction or handler'
+    : 'after its transaction had aborted';
   const misuse = new UsageError(
-    `a pool or connection of ${library} that is not registered was used inside a transaction or handler, and would commit ` +
-      `on its own in the database '${database}'; register it and use the handle that \`txn.enlist\` returns, or run the ` +
-      `work in \`outside\`, or call \`declareLocalDatabase('${database}')\` at startup; see ` +
+    `a pool or connection of ${library} that is not registered was used ${when}, and would commit on its own in the ` +
+      `database '${database}'; register it and use the handle that \`txn.enlist\` returns, or run the work in ` +
+      `\`outside\`, or call \`declareLocalDatabase('${database}')\` at startup. ${queueRemedy}; see ` +
       'https://synod.example/blob/main/coordinator/docs/develop/typescript/mistakes.md#forgetting-to-register-a-pool',
   );
   context.scope.fail(misuse);
@@ -94,7 +118,7 @@ function followTransaction<Connection extends object>(
   const current = localTransactions.get(connection);
   if (current && ending.test(sql)) {
     // A driver can report a failed COMMIT before the server's next state.
-    localTransactions.delete(connection);
+    endLocalTransaction(connection);
   } else if (current && reader.isInTransaction(connection)) {
     markLocalTransaction(current);
   } else if (beginning.test(sql) || (!reader.autocommits(connection) && mayWrite(reader.engine, sql))) {
@@ -105,12 +129,26 @@ function followTransaction<Connection extends object>(
         reader.isInTransaction(connection) &&
         !isTestTransaction(connection),
     };
-    localTransactions.set(connection, begun);
+    recordTransaction(connection, begun);
     markLocalTransaction(begun);
   }
 }
 
-/** Returns whether a connection is in a local transaction inside which no scope may begin. */
-export function hasLocalTransaction(connection: object): boolean {
-  return localTransactions.get(connection)?.isOpen() ?? false;
+function recordTransaction(connection: object, begun: LocalTransaction): void {
+  endLocalTransaction(connection);
+  if (unended.size === maxUnended) for (const one of unended) if (!one.isOpen()) unended.delete(one);
+  localTransactions.set(connection, begun);
+  unended.add(begun);
+  meetExpectation(begun);
+}
+
+/** Notes that a promise is being resolved with this connection, as when an async function returns it. */
+export function onConnectionReturned(connection: object): void {
+  const transaction = localTransactions.get(connection);
+  if (transaction) handOver(transaction);
+}
+
+/** Returns whether any connection is in a local transaction inside which no scope may begin. */
+export function hasLocalTransactions(): boolean {
+  return [...unended].some((transaction) => transaction.isOpen());
 }

@@ -8,11 +8,11 @@ import {
   admitStatement,
   type ConnectionReader,
   endLocalTransaction,
-  hasLocalTransaction,
+  isRecurringWork,
+  onConnectionReturned,
 } from './connections.ts';
-import { registerTransactionCheck } from './local-transactions.ts';
-
-type Method = (...args: unknown[]) => unknown;
+import { expectTransaction } from './expected-transactions.ts';
+import { loadIfInstalled, type Method, replaceMethod } from './patching.ts';
 
 const pgReader: ConnectionReader<Client> = {
   library: 'pg',
@@ -37,13 +37,6 @@ const mysql2Reader: ConnectionReader<Connection> = {
   autocommits: (connection) => (Object(connection).serverStatus & statusAutocommit) !== 0,
 };
 
-/** The prototypes that declare each method that has been replaced. */
-const replaced = new Map<string, WeakSet<object>>();
-
-/** The clients of pg on which Drizzle may have begun a transaction. The tag names it in an error message. */
-const drizzle = { [Symbol.toStringTag]: 'Drizzle database', clients: new Set<Client>() };
-registerTransactionCheck(drizzle, isInDrizzleTransaction);
-
 /** Guards the drivers that are installed beside this package. */
 export function guardInstalledDrivers(): void {
   const pg = loadIfInstalled('pg');
@@ -52,6 +45,7 @@ export function guardInstalledDrivers(): void {
   const mysql2 = loadIfInstalled('mysql2');
   guardMysql2Connections(mysql2?.Connection?.prototype);
   guardPoolClass(mysql2?.Pool?.prototype, 'getConnection');
+  guardMysql2Promises();
 }
 
 /** For a `Driver`: guards the copy of the driver that has created this pool, which may be in a bundle. */
@@ -71,14 +65,17 @@ function guardPgClients(prototype: object | undefined): void {
     const sql = String(Object(args[0]).text ?? args[0]);
     const misuse = admitStatement(pgReader, client, sql);
     if (misuse) return failPgQuery(args, misuse);
-    if (/^begin\b/.test(sql)) drizzle.clients.add(client);
-    else if (/^(?:commit|rollback)$/i.test(sql)) drizzle.clients.delete(client);
     return query.apply(client, args);
   });
-  replaceMethod<Client>(prototype, 'end', (client, end, args) => {
-    endLocalTransaction(client);
-    drizzle.clients.delete(client);
-    return end.apply(client, args);
+  guardEnd(prototype);
+  followReturns(prototype);
+}
+
+/** `end` can return before the socket is closed. */
+function guardEnd(prototype: object | undefined): void {
+  replaceMethod(prototype, 'end', (connection, end, args) => {
+    endLocalTransaction(connection);
+    return end.apply(connection, args);
   });
 }
 
@@ -93,6 +90,7 @@ function guardMysql2Connections(prototype: object | undefined): void {
       return send.apply(connection, args);
     });
   }
+  guardEnd(prototype);
   replaceMethod<Connection>(prototype, 'prepare', (connection, prepare, [sql, callback]) => {
     const onPrepared = (error: unknown, statement: object | undefined) => {
       // The class of prepared statements is not exported.
@@ -112,8 +110,35 @@ function guardMysql2Connections(prototype: object | undefined): void {
  */
 function guardPoolClass(prototype: object | undefined, name: 'connect' | 'getConnection'): void {
   replaceMethod(prototype, name, (pool, acquire, [callback]) => {
-    const bound = typeof callback === 'function' ? keepingScope(callback as Method) : callback;
+    if (typeof callback !== 'function') {
+      expectTransaction();
+      return withoutScope(() => acquire.call(pool));
+    }
+    const scoped = () => keepingScope(callback as Method);
+    const bound = isRecurringWork() ? withoutScope(scoped) : scoped();
     return withoutScope(() => acquire.call(pool, bound));
+  });
+}
+
+/** The promise API of mysql2 wraps each pool and connection. */
+function guardMysql2Promises(): void {
+  const promises = loadIfInstalled('mysql2/promise');
+  replaceMethod(promises?.PromisePool?.prototype, 'getConnection', (pool, acquire, args) => {
+    expectTransaction();
+    return acquire.apply(pool, args);
+  });
+  followReturns(promises?.PromisePoolConnection?.prototype, (wrapper) => Object(wrapper).connection);
+}
+
+/** A promise reads the property `then` of the value that resolves it, in the context of the function that returns that. */
+function followReturns(prototype: object | undefined, unwrap = (connection: object) => connection): void {
+  if (!prototype || 'then' in prototype) return;
+  Object.defineProperty(prototype, 'then', {
+    get() {
+      onConnectionReturned(unwrap(this));
+      return undefined;
+    },
+    configurable: true,
   });
 }
 
@@ -124,46 +149,4 @@ function failPgQuery(args: unknown[], error: Error): Promise<never> | undefined 
   if (!callback) return Promise.reject(error);
   process.nextTick(callback, error);
   return undefined;
-}
-
-/**
- * Drizzle sends each statement from a context of its own, so its caller gets no mark, and it has no instance that could be
- * registered. But it awaits the transaction's callback, and so appears in the asynchronous stack trace.
- */
-function isInDrizzleTransaction(): boolean {
-  if (![...drizzle.clients].some(hasLocalTransaction)) return false;
-  const { stackTraceLimit } = Error;
-  Error.stackTraceLimit = Infinity;
-  const { stack } = new Error();
-  Error.stackTraceLimit = stackTraceLimit;
-  const innermost = /\b(NodePgSession\.transaction|outside) \(/.exec(String(stack))?.[1];
-  return innermost === 'NodePgSession.transaction';
-}
-
-/** Replaces a method once, in the prototype that declares it. A test's mock of the driver may lack it. */
-function replaceMethod<Target extends object = object>(
-  prototype: object | undefined,
-  name: string,
-  replacement: (target: Target, original: Method, args: unknown[]) => unknown,
-): void {
-  let owner = prototype;
-  while (owner && !Object.hasOwn(owner, name)) owner = Object.getPrototypeOf(owner);
-  const owners = replaced.get(name) ?? new WeakSet();
-  if (!owner || owners.has(owner)) return;
-  const original = Reflect.get(owner, name);
-  // A mock function has its own methods, which a replacement would hide.
-  if (typeof original !== 'function' || 'mock' in original) return;
-  replaced.set(name, owners.add(owner));
-  Reflect.set(owner, name, function (this: Target, ...args: unknown[]) {
-    return replacement(this, original, args);
-  });
-}
-
-function loadIfInstalled(name: string): Record<string, { prototype?: object } | undefined> | undefined {
-  try {
-    return require(name);
-  } catch (error) {
-    if (Object(error).code === 'MODULE_NOT_FOUND') return undefined;
-    throw error;
-  }
 }

@@ -129,7 +129,7 @@ export function isRepeatedByProxies(status: number): boolean {
 }
 
 /** Limits the search through an error's causes, which may form a cycle. */
-const maxCauseDepth = 16;
+export const maxCauseDepth = 16;
 
 /** Returns the error if it is Synod's, or else the first such cause. A wrapper with its own status ends the search. */
 export function findSynodError(error: unknown): SynodError | undefined {
@@ -169,18 +169,8 @@ export function afterStep(error: unknown): unknown {
   return error;
 }
 
-/** What Node.js and the supported libraries report for a broken connection or an exhausted pool. */
-const outageCodes =
-  /^(ECONN(REFUSED|RESET)|EPIPE|ETIMEDOUT|EAI_AGAIN|E(HOST|NET)UNREACH|UND_ERR_SOCKET|PROTOCOL_CONNECTION_LOST|P10(01|17)|P20(24|34))$/;
-const outageMessages =
-  /^(Connection terminated|Client has encountered a connection error|Can't add new command|timeout exceeded when trying|stream has been aborted)/;
-const outageNames = /^SequelizeConnection(AcquireTimeout|TimedOut)Error$/;
-
-/** HTTP clients quote a request's URL, whose path and query may hold personal data. A link to the manual is kept. */
-const urlPath = /(https?:\/\/[^\s/"]+)\/(?![^\s"]*\.md\b)[^\s"]+/g;
-
 /** The fields of drivers' errors that matter here. */
-interface DriverError {
+export interface DriverError {
   name?: string;
   message?: string;
   code?: unknown;
@@ -193,53 +183,15 @@ interface DriverError {
   driverError?: DriverError;
   original?: DriverError;
   errors?: DriverError[];
+  /** The part of pg's error that quotes a row's values. */
+  detail?: string;
   table?: unknown;
   /** Prisma reports an object. */
   constraint?: string | { index?: string };
 }
 
 /** Returns the error that Prisma, TypeORM, Sequelize or other code has wrapped. */
-function causeOf(error: DriverError): DriverError | undefined {
+export function causeOf(error: DriverError): DriverError | undefined {
   const wrapped = error.meta?.driverAdapterError ?? error.driverError ?? error.original ?? error.cause;
   return wrapped ?? (error.name === 'AggregateError' ? error.errors?.[0] : undefined);
-}
-
-/** Returns mysql2's error number, or the SQLSTATE as pg or Prisma reports it. */
-function databaseCode(error: DriverError): unknown {
-  if (error.sqlState) return error.errno;
-  return error.severity ? (error.code ?? error.originalCode) : error.originalCode;
-}
-
-/** Returns the table and the constraint of a database's error. mysql2 reports neither. */
-function namesIn({ table, constraint }: DriverError): { table?: string; constraint?: string } {
-  return {
-    table: typeof table === 'string' ? table : undefined,
-    constraint: typeof constraint === 'string' ? constraint : constraint?.index,
-  };
-}
-
-/** Returns an error as the agent takes it. The agent classifies a database's codes. */
-export function describe(error: unknown) {
-  // The other lines hold SQL parameters or source code, which operators must not see.
-  const lines = (error instanceof SynodError ? error.message : String(error)).trim().split('\n');
-  const summary = lines.at(lines[0]?.startsWith('PrismaClientKnownRequestError') ? -1 : 0) ?? '';
-  const described = {
-    message: summary.replace(urlPath, '$1/...').slice(0, 500).toWellFormed(),
-    permanent: error instanceof PermanentError,
-  };
-  let retryable = false;
-  let unsent = false;
-  let cause = error as DriverError | undefined;
-  for (let depth = 0; cause && depth < maxCauseDepth; depth++, cause = causeOf(cause)) {
-    if (cause instanceof RetryableError && cause.reason === 'overload') {
-      return { ...described, retryable: true, overloaded: true };
-    }
-    if (cause instanceof SynodError) return { ...described, retryable: cause instanceof RetryableError };
-    const code = databaseCode(cause);
-    if (code) return { ...described, retryable, code: String(code), ...namesIn(cause) };
-    retryable ||= outageCodes.test(String(cause.code)) || outageMessages.test(String(cause.message));
-    retryable ||= outageNames.test(String(cause.name));
-    unsent ||= cause.code === 'ECONNREFUSED';
-  }
-  return { ...described, retryable, unsent };
 }

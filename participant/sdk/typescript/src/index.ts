@@ -32,6 +32,7 @@ export { claimConnection } from './connections.ts';
 export type { Branch, BranchConnection, Driver, Engine, Guard } from './database.ts';
 export { registerLibrary, registerPool, unsupportedError } from './database.ts';
 export { guardDriver } from './driver-guards.ts';
+export { expectTransaction } from './expected-transactions.ts';
 export type { LocalTransaction } from './local-transactions.ts';
 export { inLocalTransaction, markLocalTransaction, registerTransactionCheck } from './local-transactions.ts';
 export { originalMethod } from './patching.ts';

@@ -8,6 +8,8 @@
 
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { nameOf, UsageError } from './errors.ts';
+import { findExpectedTransaction, withoutExpectations } from './expected-transactions.ts';
+import type { Method } from './patching.ts';
 
 /** A transaction that the application has begun with its database library. */
 export interface LocalTransaction {
@@ -32,7 +34,14 @@ export function inLocalTransaction<T>(transaction: LocalTransaction, work: () =>
 
 /** Runs work that is meant to be independent of the calling code's local transactions. */
 export function withoutLocalTransactions<T>(work: () => T): T {
-  return used.run(undefined, work);
+  // With the present value, `run` would not undo the marks that the work sets.
+  return used.run([], () => withoutExpectations(work));
+}
+
+/** Returns a callback that uses the calling code's local transactions, and not those of the code that calls it. */
+export function keepingLocalTransactions(callback: Method): Method {
+  const transactions = used.getStore() ?? [];
+  return (...args) => used.run([...transactions], () => withoutExpectations(() => callback(...args)));
 }
 
 /** The libraries that know their current transaction. An application with one per tenant must be able to drop them. */
@@ -49,11 +58,13 @@ export function registerTransactionCheck(library: object, isInTransaction: () =>
 }
 
 export function checkNoLocalTransaction(): void {
-  const library = used.getStore()?.find((one) => one.isOpen())?.library ?? findCheckedLibrary();
+  const transaction = used.getStore()?.find((one) => one.isOpen()) ?? findExpectedTransaction();
+  const library = transaction?.library ?? findCheckedLibrary();
   if (!library) return;
   throw new UsageError(
     `a Synod transaction or handler was started inside a local transaction of ${library}, whose rollback ` +
-      'could not undo it; remove that local transaction, and enlist the database instead; see ' +
+      'could not undo it; remove that local transaction, and enlist the database instead, or use `outside` if ' +
+      'the two are independent; see ' +
       'https://synod.example/blob/main/coordinator/docs/develop/typescript/mistakes.md#beginning-a-transaction-inside-a-local-one',
   );
 }

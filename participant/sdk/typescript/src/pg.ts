@@ -9,6 +9,7 @@ import {
   type DatabaseOptions,
   type Driver,
   type Enlistable,
+  expectTransaction,
   type Guard,
   guardDriver,
   isMock,
@@ -132,8 +133,12 @@ function guardPool(pool: Pool, guard: Guard): void {
     withoutScope(() => connect(onAcquired));
   };
 
-  const acquireWithPromise = () =>
-    new Promise((resolve, reject) => acquire((error, client) => (error ? reject(error) : resolve(client))));
+  const acquireWithPromise = () => {
+    expectTransaction();
+    return new Promise((resolve, reject) =>
+      acquire((error, client) => (error ? reject(error) : resolve(client))),
+    );
+  };
   Object.assign(pool, {
     connect: (callback?: ConnectCallback) => (callback ? acquire(callback) : acquireWithPromise()),
   });

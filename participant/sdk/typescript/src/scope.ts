@@ -6,8 +6,10 @@ import { type Agent, type Channel, type Request, timeoutMs } from './agent.ts';
 import { ambient, surroundingScope, withoutScope } from './ambient.ts';
 import { BranchState, type HookEvent } from './branch.ts';
 import { type Enlistable, type RegisteredPool, registrationOf } from './database.ts';
-import { AbortedError, DeadlineExceededError, describe, inDoubtFromReply, UsageError } from './errors.ts';
+import { ErrorReporter } from './error-reports.ts';
+import { AbortedError, DeadlineExceededError, inDoubtFromReply, UsageError } from './errors.ts';
 import { admitHooks } from './hooks.ts';
+import { LockOrder } from './lock-order.ts';
 import {
   findUndone,
   ownSavepoints,
@@ -144,6 +146,8 @@ export class ScopeState {
   readonly afterCommitHooks: (() => unknown)[] = [];
   /** All that the scope has opened, on any database. */
   readonly savepoints = new Set<Savepoint>();
+  readonly errors = new ErrorReporter();
+  readonly lockOrder = new LockOrder();
   #hookFailureCount = 0;
   /** The number of the application's callbacks that have not settled. */
   #enteredCount = 0;
@@ -195,6 +199,11 @@ export class ScopeState {
   /** Whether the application's work is running. It can continue after the deadline. */
   get isWorking(): boolean {
     return !this.hasEnded || this.#enteredCount > 0;
+  }
+
+  /** Whether the work has been rolled back, and its deadline has not passed. */
+  get hasJustAborted(): boolean {
+    return this.signal.aborted && performance.now() < this.#deadline;
   }
 
   /** Whether the scope's transaction may hold a lock or a slot. */
@@ -274,9 +283,11 @@ export class ScopeState {
   }
 
   /** Waits for a lock, and returns its fencing token. The agent rejects the lock if a branch's snapshot may be older. */
-  async lock(name: string): Promise<string> {
-    const request = { op: 'lock', name, branches: this.#describeBranches({ isForLock: true }) };
-    return (await this.request<{ token: string }>(request)).token;
+  lock(name: string): Promise<string> {
+    return this.lockOrder.lock(async () => {
+      const request = { op: 'lock', name, branches: this.#describeBranches({ isForLock: true }) };
+      return (await this.request<{ token: string }>(request)).token;
+    });
   }
 
   async setKey(key: string): Promise<void> {
@@ -476,9 +487,12 @@ export class ScopeState {
   #describe(error: unknown) {
     for (const { branch } of this.#branches.values()) {
       if (!branch.beginFailure) continue;
-      return { ...describe(branch.beginFailure.error), enlist_timeout_ms: branch.beginFailure.timeoutMs };
+      return {
+        ...this.errors.describe(branch.beginFailure.error),
+        enlist_timeout_ms: branch.beginFailure.timeoutMs,
+      };
     }
-    return describe(error);
+    return this.errors.describe(error);
   }
 
   #enter<T>(work: () => T | PromiseLike<T>): Promise<T> {
@@ -500,7 +514,7 @@ export class ScopeState {
 
   #beginBranch(pool: RegisteredPool): Enlisted {
     const branch = new BranchState(this, pool);
-    const enlisted = { branch, handle: withoutScope(() => branch.begin()) };
+    const enlisted = { branch, handle: this.lockOrder.enlist(() => withoutScope(() => branch.begin())) };
     this.#branches.set(pool, enlisted);
     return enlisted;
   }

@@ -3,7 +3,8 @@
 import { randomUUID } from 'node:crypto';
 import { type Agent, Channel, type Request } from './agent.ts';
 import type { Phase } from './client.ts';
-import { AgentLostError, describe, type Failure } from './errors.ts';
+import { ErrorReporter } from './error-reports.ts';
+import { AgentLostError, type Failure } from './errors.ts';
 import { votesHeader } from './fetch.ts';
 import type { Undone } from './savepoints.ts';
 import type { Opening } from './scope.ts';
@@ -269,7 +270,7 @@ export class MemoryChannel extends Channel {
     for (const complete of this.completions.toReversed()) {
       await complete(commits && this.#opening?.mode !== 'read_only').catch((cause: unknown) => {
         commits = false;
-        reply = failureFor(describe(cause), 'the local transaction could not end');
+        reply = failureFor(new ErrorReporter().describe(cause), 'the local transaction could not end');
       });
     }
     this.#apply(commits);

@@ -157,9 +157,10 @@ export class TestStandIn implements StandIn {
   }
 
   isRedirected(transaction: object): boolean {
-    // Sequelize and mysql2 wrap the driver's connection.
-    const isPassed = (passed: object) => passed === transaction || Object(passed).connection === transaction;
-    return [...this.#redirects.values()].some(isPassed) && !nestedCounts.get(transaction);
+    // Sequelize, mysql2 and TypeORM wrap the driver's connection.
+    const isPassed = (passed: object) =>
+      [passed, Object(passed).connection, Object(passed).databaseConnection].includes(transaction);
+    return [...this.#redirects.values()].some((passed) => isPassed(passed) && !nestedCounts.get(passed));
   }
 
   poolForMock(target: unknown): RegisteredPool | undefined {

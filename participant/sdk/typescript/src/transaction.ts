@@ -1,6 +1,6 @@
 /** A global transaction, and the interface for HTTP and RPC clients. */
 
-import { describe, nameOf, UsageError } from './errors.ts';
+import { nameOf, UsageError } from './errors.ts';
 import { fetchIn } from './fetch.ts';
 import { Scope, type ScopeState, stateOf } from './scope.ts';
 
@@ -109,7 +109,8 @@ export class Transaction extends Scope {
       this.#remember(received.response, call);
       return received.response;
     } catch (error) {
-      if (!received) await state.request({ op: 'result', call, error: describe(error) }).catch(() => {});
+      if (!received)
+        await state.request({ op: 'result', call, error: state.errors.describe(error) }).catch(() => {});
       this.#remember(error, call);
       throw error;
     }

@@ -1,11 +1,21 @@
 /** Work that would escape its transaction fails before it writes, and innocent work does not. */
 
 import assert from 'node:assert/strict';
+import { AsyncResource } from 'node:async_hooks';
+import { once } from 'node:events';
+import { Agent, createServer, get } from 'node:http';
+import type { AddressInfo } from 'node:net';
+import { text } from 'node:stream/consumers';
 import { after, beforeEach, describe, type TestContext } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { PrismaPg } from '@prisma/adapter-pg';
+import { drizzle as drizzleOnMysql } from 'drizzle-orm/mysql2';
+import { drizzle as drizzleOnPg } from 'drizzle-orm/node-postgres';
+import fastq from 'fastq';
+import knex from 'knex';
 import { Kysely, MysqlDialect, PostgresDialect, sql } from 'kysely';
 import mysql from 'mysql2/promise';
+import PQueue from 'p-queue';
 import pg from 'pg';
 import { DataTypes, Sequelize } from 'sequelize';
 import { declareLocalDatabase, outside, Synod, UsageError } from 'synod-sdk';
@@ -28,6 +38,8 @@ interface AnyPool extends Queryable {
   end(): Promise<void>;
 }
 
+type Work = () => Promise<unknown>;
+
 const drivers = {
   postgres: {
     ...postgres,
@@ -41,6 +53,8 @@ const drivers = {
     register: (pool: AnyPool) => withPg.register(pool as pg.Pool),
     rowsOf: (result: unknown) => Object(result).rows as { n: number }[],
     dialect: (pool: AnyPool) => new PostgresDialect({ pool: pool as pg.Pool }),
+    knexClient: 'pg',
+    inDrizzleTransaction: (pool: AnyPool, work: Work) => drizzleOnPg(pool as pg.Pool).transaction(work),
   },
   mysql: {
     ...mysqlOrMariadb,
@@ -50,6 +64,8 @@ const drivers = {
     register: (pool: AnyPool) => withMysql.register(pool as mysql.Pool),
     rowsOf: (result: unknown) => Object(result)[0] as { n: number }[],
     dialect: (pool: AnyPool) => new MysqlDialect({ pool: (pool as mysql.Pool).pool }),
+    knexClient: 'mysql2',
+    inDrizzleTransaction: (pool: AnyPool, work: Work) => drizzleOnMysql(pool as mysql.Pool).transaction(work),
   },
 };
 
@@ -125,6 +141,80 @@ for (const [type, driver] of Object.entries(drivers)) {
       assert.deepEqual(await rows(), [1, 2, 3, 4]);
     });
 
+    test('a promise that outlives an abort may read, but not write', async () => {
+      const ended = Promise.withResolvers<void>();
+      let late: Promise<unknown> | undefined;
+      const aborting = synod.transaction(() => {
+        late = ended.promise.then(rows).then(() => insert(plain, 1));
+        return Promise.all([late, Promise.reject(new Error('declined'))]);
+      });
+      await assert.rejects(aborting, /declined/);
+      ended.resolve();
+      await assert.rejects(Promise.resolve(late), /after its transaction had aborted.*outside/);
+      assert.deepEqual(await rows(), []);
+    });
+
+    test("an exporter's interval that began in a scope may write during it, and after its abort", async () => {
+      let count = 0;
+      const written: Promise<unknown>[] = [];
+      let interval: NodeJS.Timeout | undefined;
+      const aborting = synod.transaction(async () => {
+        interval = setInterval(() => written.push(insert(plain, ++count).catch((error) => error)), 5);
+        await waitUntil(() => count > 0);
+        throw new Error('declined');
+      });
+      await aborting.catch(ignore);
+      const countAtAbort = count;
+      await waitUntil(() => count > countAtAbort);
+      clearInterval(interval);
+      await Promise.all(written);
+      assert.equal((await rows()).length, count);
+    });
+
+    const queues: Record<string, () => (job: Work) => Promise<unknown>> = {
+      'p-queue': () => {
+        const queue = new PQueue({ concurrency: 1 });
+        return (job) => queue.add(job);
+      },
+      'a chain of promises': () => {
+        let last: Promise<unknown> = Promise.resolve();
+        return (job) => (last = last.catch(ignore).then(job));
+      },
+      'a queue whose jobs are bound': () => {
+        const queue = fastq.promise((job: Work) => job(), 1);
+        return (job) => queue.push(AsyncResource.bind(job));
+      },
+    };
+    for (const [name, createQueue] of Object.entries(queues)) {
+      test(`each job of ${name} belongs to the request that has added it`, async () => {
+        const enqueue = createQueue();
+        const started = Promise.withResolvers<void>();
+        const queued = Promise.withResolvers<void>();
+        const done = Promise.withResolvers<void>();
+        const open = synod.transaction(async () => {
+          await enqueue(async () => {
+            started.resolve();
+            await queued.promise;
+          });
+          await done.promise;
+        });
+        await started.promise;
+        const jobs = [enqueue(() => insert(plain, 1)), enqueue(() => insert(registered, 2))];
+        queued.resolve();
+        await Promise.allSettled(jobs).finally(done.resolve);
+        await open;
+        assert.deepEqual(await rows(), [1, 2]);
+
+        await resetNumbers(plain);
+        const gate = Promise.withResolvers<void>();
+        void enqueue(() => gate.promise);
+        await assertEscapes(() => {
+          gate.resolve();
+          return enqueue(() => insert(plain, 1));
+        });
+      });
+    }
+
     test("a busy pool does not confuse a scope's statements with those of other requests", async (t) => {
       const pool = driver.createPool(url, 1);
       t.after(() => pool.end());
@@ -174,6 +264,144 @@ for (const [type, driver] of Object.entries(drivers)) {
         await synod.transaction(ignore);
       });
     }
+
+    /** Its caller sends no statement of its own. */
+    const begin = async (pool: AnyPool) => {
+      const connection = await driver.connect(pool);
+      await ('beginTransaction' in connection ? connection.beginTransaction() : connection.query('BEGIN'));
+      return connection;
+    };
+    const rollBack = (connection: Queryable & { release(): void }) =>
+      connection.query('ROLLBACK').finally(() => connection.release());
+
+    for (const [kind, pool] of Object.entries({ registered, unregistered: plain })) {
+      test(`no scope begins in a transaction that a helper has begun on a pool that is ${kind}`, async () => {
+        const local = await begin(pool);
+        try {
+          await sleep(1);
+          await assert.rejects(synod.transaction(ignore), enclosed);
+          await outside(() => synod.transaction(ignore));
+        } finally {
+          await rollBack(local);
+        }
+        await synod.transaction(ignore);
+      });
+    }
+
+    test("a helper's transaction does not matter to the code that runs beside its caller", async () => {
+      const begun = Promise.withResolvers<void>();
+      const finished = Promise.withResolvers<void>();
+      const other = (async () => {
+        const local = await begin(registered);
+        begun.resolve();
+        await finished.promise;
+        await rollBack(local);
+      })();
+      await begun.promise;
+      await synod.transaction(ignore).finally(finished.resolve);
+      await other;
+    });
+
+    test('in a batch, the transaction of one item does not matter to another', async () => {
+      const finished = Promise.withResolvers<void>();
+      const begun = Promise.withResolvers<void>();
+      const handle = async (isSlow: boolean) => {
+        const local = await begin(registered);
+        if (isSlow) begun.resolve();
+        await (isSlow ? finished : begun).promise;
+        await rollBack(local);
+        await synod.transaction(ignore).finally(finished.resolve);
+      };
+      await Promise.all([true, false].map(handle));
+    });
+
+    test("a helper's transaction does not matter to the next request on a keep-alive connection", async (t) => {
+      const finished = Promise.withResolvers<void>();
+      const server = createServer(async (request, response) => {
+        if (request.url === '/local') {
+          const local = await begin(registered);
+          response.end();
+          await finished.promise.then(() => rollBack(local));
+        } else {
+          response.end(await synod.transaction(ignore).then(() => 'committed', String));
+        }
+      }).listen(0, '127.0.0.1');
+      await once(server, 'listening');
+      t.after(() => server.close().closeAllConnections());
+      const { port } = server.address() as AddressInfo;
+      const agent = new Agent({ keepAlive: true, maxSockets: 1 });
+      const send = async (path: string) =>
+        text((await once(get({ host: '127.0.0.1', port, path, agent }), 'response'))[0]);
+      await send('/local');
+      assert.equal(await send('/global').finally(finished.resolve), 'committed');
+    });
+
+    test("no scope begins in Knex's transaction", async (t) => {
+      const db = knex({ client: driver.knexClient, connection: url });
+      t.after(() => db.destroy());
+      await assert.rejects(
+        db.transaction(() => synod.transaction(ignore)),
+        enclosed,
+      );
+      const direct = await db.transaction();
+      await assert.rejects(synod.transaction(ignore), enclosed).finally(() => direct.rollback());
+
+      const fromHelper = await (() => db.transaction())();
+      await db('numbers').transacting(fromHelper).insert({ n: 1 });
+      await assert.rejects(synod.transaction(ignore), enclosed).finally(() => fromHelper.rollback());
+      await synod.transaction(ignore);
+    });
+
+    type Library = { transaction(work: Work): PromiseLike<unknown>; close(): unknown };
+    const unregisteredLibraries: Record<string, () => Library | Promise<Library>> = {
+      Knex() {
+        const db = knex({ client: driver.knexClient, connection: url });
+        return { transaction: (work) => db.transaction(work), close: () => db.destroy() };
+      },
+      async TypeORM() {
+        const source = await dataSource();
+        return { transaction: (work) => source.transaction(work), close: () => source.destroy() };
+      },
+      Sequelize: () => new Sequelize(url, { logging: false }),
+      Drizzle: () => ({ transaction: (work) => driver.inDrizzleTransaction(plain, work), close: ignore }),
+      ...(type === 'postgres' && {
+        Prisma() {
+          const prisma = new PrismaClient({ adapter: new PrismaPg({ connectionString: url }) });
+          return { transaction: (work) => prisma.$transaction(work), close: () => prisma.$disconnect() };
+        },
+      }),
+    };
+    for (const [name, open] of Object.entries(unregisteredLibraries)) {
+      test(`no scope begins in the callback of an unregistered ${name}, but beside it`, async (t) => {
+        const library = await open();
+        t.after(() => library.close());
+        const tried = Promise.withResolvers<unknown>();
+        const finished = Promise.withResolvers<void>();
+        const local = library.transaction(async () => {
+          await sleep(1);
+          tried.resolve(await synod.transaction(ignore).catch(String));
+          await finished.promise;
+        });
+        const result = await tried.promise;
+        await synod.transaction(ignore).finally(finished.resolve);
+        await local;
+        assert.match(String(result), enclosed);
+      });
+    }
+
+    test('no scope begins in the unmanaged transaction of an unregistered TypeORM or Sequelize', async (t) => {
+      const source = await dataSource();
+      const sequelize = new Sequelize(url, { logging: false });
+      t.after(() => Promise.all([source.destroy(), sequelize.close()]));
+      const runner = source.createQueryRunner();
+      await runner.startTransaction();
+      await runner.query(insertSql(1));
+      const end = () => runner.rollbackTransaction().finally(() => runner.release());
+      await assert.rejects(synod.transaction(ignore), enclosed).finally(end);
+      const transaction = await sequelize.transaction();
+      await assert.rejects(synod.transaction(ignore), enclosed).finally(() => transaction.rollback());
+      await synod.transaction(ignore);
+    });
 
     test("another request's local transaction does not matter, even on a connection that this one has used", async () => {
       const pool = driver.createPool(url, 1);

@@ -9,7 +9,7 @@ import { getRequestListener } from '@hono/node-server';
 import express from 'express';
 import { Hono } from 'hono';
 import { Sequelize } from 'sequelize';
-import { RetryableError, Synod } from 'synod-sdk';
+import { RetryableError, Synod, type Transaction } from 'synod-sdk';
 import * as withHono from 'synod-sdk/hono';
 import * as http from 'synod-sdk/http';
 import * as withSequelize from 'synod-sdk/sequelize';
@@ -81,14 +81,29 @@ for (const [name, open] of Object.entries(stores)) {
   });
 }
 
-test("an error's message is reported without the path of a URL", async (t) => {
-  const proxy = await startProxy(t, postgres.agent);
-  let reported: unknown;
-  proxy.onRequest.set('end', ({ error }) => (reported = Object(error).message));
-  const error = new Error('POST http://cards/4242?cvc=1 failed');
-  await assert.rejects(proxy.synod.transaction(() => Promise.reject(error)));
-  assert.equal(reported, 'Error: POST http://cards/... failed');
-});
+for (const [name, open] of Object.entries(stores)) {
+  test(`the application's own words are reported without those of ${name}`, async (t) => {
+    const store = await open();
+    t.after(() => store.close());
+    const proxy = await startProxy(t, postgres.agent);
+    const ownMessageOf = async (replace: (error: Error) => unknown) => {
+      let reported: Record<string, unknown> = {};
+      proxy.onRequest.set('end', ({ error }) => (reported = Object(error)));
+      const work = (txn: Transaction) =>
+        store.execute(txn, "SELECT 'card 4242'::int").catch((error) => Promise.reject(replace(error)));
+      await assert.rejects(proxy.synod.transaction(work));
+      assert.equal(reported.code, '22P02');
+      return reported.own_message;
+    };
+    assert.equal(await ownMessageOf((cause) => new Error('declined', { cause })), 'Error: declined');
+    assert.equal(
+      await ownMessageOf((cause) => new Error(`declined: ${cause.message}`, { cause })),
+      'Error: declined',
+    );
+    assert.equal(await ownMessageOf((error) => new Error(`declined: ${error.message}`)), 'Error: declined');
+    assert.equal(await ownMessageOf((error) => error), undefined);
+  });
+}
 
 test("a route is named by its pattern or its handler, and never by the request's path", async (t) => {
   const { synod, onRequest } = await startProxy(t, postgres.agent);

@@ -444,7 +444,7 @@ for (const database of ['postgres', 'mysql'] as const) {
 
     test('what would leave the branch is rejected', async (t) => {
       const { sequelize, Wallet, names } = await open(t);
-      const earlier = await sequelize.transaction();
+      const earlier = await outside(() => sequelize.transaction());
       await assertRejected(() => Wallet.create({ name: 'a' }, { transaction: earlier }), unenlisted);
       await earlier.commit();
       await assertRejected((txn) => Wallet.create({ name: 'a' }, { transaction: txn as never }), unenlisted);

@@ -73,7 +73,7 @@ test('the test mode rejects a write to another database, and drops the hooks', a
   const synod = new Synod();
   const onOther = async (txn: Transaction, sql: string) => (await txn.enlist(other)).query(sql);
 
-  for (const sql of ['INSERT INTO numbers VALUES (1)', "SELECT set_config('a.b', 'c', true)"]) {
+  for (const sql of ['INSERT INTO numbers VALUES (1)', 'SELECT lo_create(0)']) {
     await assert.rejects(
       synod.transaction((txn) => rollBack(txn, () => onOther(txn, sql))),
       /a savepoint was rolled back/,
