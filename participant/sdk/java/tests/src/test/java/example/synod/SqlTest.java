@@ -13,7 +13,7 @@ import org.junit.jupiter.api.Test;
 /** Statements are classified as in every other SDK. */
 class SqlTest {
     private final Map<String, List<String>> shared =
-            new ObjectMapper().readValue(new File("../../statements.json"), new TypeReference<>() {});
+            new ObjectMapper().readValue(new File("statements.json"), new TypeReference<>() {});
 
     SqlTest() throws IOException {}
 
