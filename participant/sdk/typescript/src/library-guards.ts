@@ -29,7 +29,8 @@ export function guardInstalledLibraries(): void {
   if (areGuarded) return;
   areGuarded = true;
   registerTransactionCheck(generatedClients, isInTransactionCallback);
-  for (const dialect of ['postgres', 'mysql', 'mysql2']) {
+  // The dialect mysql2 extends mysql, but does not call its method, so it must come first.
+  for (const dialect of ['postgres', 'mysql2', 'mysql']) {
     guardKnex(load(`knex/lib/dialects/${dialect}`)?.prototype);
   }
   // Its modules import each other, and load only in the order of its index.
