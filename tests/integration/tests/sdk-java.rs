@@ -92,7 +92,8 @@ async fn run_own_tests(options: &str) {
     let mariadb = PrivateServer::mariadb().unwrap();
     let copy = tempfile::tempdir().unwrap();
     let sdk = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../participant/sdk/java");
-    let script = format!("tar -cC {sdk:?} --exclude target . | tar -x; mvn --batch-mode {options} test");
+    let script =
+        format!("tar --dereference -cC {sdk:?} --exclude target . | tar -x; mvn --batch-mode {options} test");
     let mut tests = shell(copy.path(), &script);
     tests
         .env("MYSQL_URL", mariadb.url())
