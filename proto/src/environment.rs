@@ -1,4 +1,4 @@
-//! What a process reads from its environment: the clocks, and the variables that configure TLS. A simulation replaces
+//! What a process reads from its environment: the clocks, and Synod's variables. A simulation replaces
 //! the wall clock. The drivers' timers use tokio and follow its virtual time.
 #![warn(missing_docs)]
 
@@ -12,6 +12,30 @@ use tokio::time::Instant;
 
 /// The environment variables that configure TLS: the directory, the certificate, the key and the CA bundle.
 pub const TLS_VARIABLES: [&str; 4] = ["SYNOD_TLS_DIR", "SYNOD_TLS_CERT", "SYNOD_TLS_KEY", "SYNOD_TLS_CA"];
+
+/// Checks Synod's variables for the invisible characters that an env file leaves if it was saved on Windows. With one of them,
+/// `SYNOD_NAME` would name another service.
+///
+/// # Errors
+/// Names the variable and the cause, without the value.
+pub fn check_variables() -> Result<(), String> {
+    const BYTE_ORDER_MARK: char = '\u{feff}';
+    for (name, value) in std::env::vars_os() {
+        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+        let plain_name = name.trim_start_matches(BYTE_ORDER_MARK);
+        let problem = if !plain_name.starts_with("SYNOD_") {
+            continue;
+        } else if plain_name != name || value.starts_with(BYTE_ORDER_MARK) {
+            "begins with a byte order mark; save the file that sets it as UTF-8 without one"
+        } else if value.ends_with('\r') {
+            "ends with a carriage return; save the file that sets it with LF line endings, not CRLF"
+        } else {
+            continue;
+        };
+        return Err(format!("the variable {plain_name} {problem}"));
+    }
+    Ok(())
+}
 
 /// A wall clock, for deadlines and timestamps that are compared across machines. Cheap to clone.
 #[derive(Clone)]

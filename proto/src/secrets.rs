@@ -34,7 +34,7 @@ pub fn is_file(setting: &str) -> bool {
     setting.starts_with('@')
 }
 
-/// Returns the secret that a setting stands for: the contents of the file without surrounding whitespace if the setting
+/// Returns the secret that a setting stands for: the contents of the file without surrounding whitespace or a byte order mark if the setting
 /// is `@FILE`, otherwise the setting itself. Call it for each use, because the secret may have been rotated.
 ///
 /// # Errors
@@ -44,8 +44,10 @@ pub fn read(what: &str, setting: &str) -> Result<String, String> {
         return Ok(setting.to_owned());
     };
     let problem = match read_file(path) {
-        Ok(contents) if contents.trim().is_empty() => "the file is empty".to_owned(),
-        Ok(contents) => return Ok(contents.trim().to_owned()),
+        Ok(contents) => match contents.trim_start_matches('\u{feff}').trim() {
+            "" => "the file is empty".to_owned(),
+            secret => return Ok(secret.to_owned()),
+        },
         Err(error) => error.to_string(),
     };
     // Anything else could be a password that starts with `@`.

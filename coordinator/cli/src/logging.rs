@@ -53,7 +53,12 @@ pub(super) fn init_with_traces(filter: &str) -> Result<Box<dyn Send>, CliError> 
 
 /// Every layer gets a filter. One without would enable all spans in the process, and h2 creates several for each frame.
 fn init(filter: &str, spans: impl Layer<Registry> + Send + Sync, exported: Targets) -> Result<(), CliError> {
-    let filter = config::log_filter(filter).map_err(|text| CliError::new(ExitKind::Configuration, text))?;
+    let filter = config::log_filter(filter).map_err(|text| {
+        CliError::new(
+            ExitKind::Configuration,
+            format!("--log, SYNOD_LOG or `log`: {text}"),
+        )
+    })?;
     // sqlx logs a malformed line of `~/.pgpass` with its password.
     let filter = filter.with_target("sqlx_postgres::options::pgpass", Level::ERROR);
     let lines = tracing_subscriber::fmt::layer()

@@ -46,7 +46,7 @@ mod txn;
 
 use clap::{Parser, Subcommand};
 use config::LogFormat;
-use exit::CliError;
+use exit::{CliError, ExitKind};
 use logging::init_logging;
 use std::process::ExitCode;
 use synod_coordinator::connection_limit;
@@ -137,6 +137,12 @@ enum CliSubcommand {
 
 /// Parses the arguments, runs the subcommand and reports any error.
 fn main() -> ExitCode {
+    // This precedes clap, which reads some of the variables.
+    if let Err(problem) = synod_proto::environment::check_variables() {
+        let _finish = stderr::FlushGuard;
+        stderr::write_message(Level::ERROR, &format!("synod: {problem}"));
+        return ExitKind::Configuration.into();
+    }
     // clap prints its own usage errors and exits with 2, which is `ExitKind::Usage`.
     let cli = Cli::try_parse().unwrap_or_else(|error| redacted(error).exit());
     let _finish = stderr::FlushGuard;

@@ -238,6 +238,7 @@ impl Participant {
     /// Returns [`ConnectError::Invalid`] if a file cannot be loaded, or if a TLS variable is set without the
     /// feature `tls`.
     pub fn from_env() -> Result<ParticipantBuilder, ConnectError> {
+        synod_proto::environment::check_variables().map_err(ConnectError::Invalid)?;
         let endpoints = match env::var("SYNOD_ENDPOINTS") {
             Ok(endpoints) => endpoints,
             Err(VarError::NotPresent) => String::new(),

@@ -11,6 +11,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::StepId;
 
+/// Maximum depth of the arrays and objects in a barrier's input. It is also the most that `serde_json` decodes.
+const MAX_DEPTH: usize = 128;
+
 /// Encodes a value, and verifies that decoding restores it. When it is needed, it would be too late to fail.
 pub(super) fn encode<D: DeserializeOwned>(
     value: &impl Serialize,
@@ -34,10 +37,31 @@ pub(super) fn digest<I: Serialize + DeserializeOwned + PartialEq>(id: StepId, in
 
 /// Like [`digest`], for an input that is encoded already.
 pub(super) fn digest_json(id: StepId, json: &str) -> Result<Bytes> {
+    if exceeds_max_depth(json) {
+        return Err(Error::custom(format!(
+            "it is nested more than {MAX_DEPTH} levels deep"
+        )));
+    }
     // The id is a salt: the table does not show which steps had the same input.
     let mut hasher = Sha256::new_with_prefix(format!("{id} "));
     hash_sorted(&mut hasher, json)?;
     Ok(hasher.finalize().to_vec().into())
+}
+
+/// Scans valid JSON once. Hashing it recurses, and parses it again at each level.
+fn exceeds_max_depth(json: &str) -> bool {
+    let (mut bytes, mut depth, mut is_in_string) = (json.bytes(), 0_usize, false);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => is_in_string = !is_in_string,
+            b'[' | b'{' if !is_in_string && depth == MAX_DEPTH => return true,
+            b'[' | b'{' if !is_in_string => depth += 1,
+            b']' | b'}' if !is_in_string => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+    }
+    false
 }
 
 /// Hashes JSON with sorted keys. `serde_json::Value` would round large integers, and an application's features can make
@@ -84,6 +108,17 @@ mod tests {
         let input = BTreeMap::from([(10, vec![Some(11.9)]), (2, vec![None, Some(1e21)])]);
         let text = r#"01234567-89ab-7000-8000-000000000000/0000000000000001/0000000000000001/1 {"10"[11.9;;"2"[null;1e+21;;;"#;
         assert_eq!(digest_of(&input).unwrap(), Sha256::digest(text).to_vec());
+    }
+
+    #[test]
+    fn input_beyond_the_depth_limit_is_rejected_however_deep_it_is() {
+        let id = "01234567-89ab-7000-8000-000000000000/1/1/1".parse().unwrap();
+        let nested = |depth: usize| format!(r#"{}"[\"[\\"{}"#, "[".repeat(depth), "]".repeat(depth));
+        digest_json(id, &nested(MAX_DEPTH)).unwrap();
+        for depth in [MAX_DEPTH + 1, 500_000] {
+            let error = digest_json(id, &nested(depth)).unwrap_err();
+            assert_eq!(error.to_string(), "it is nested more than 128 levels deep");
+        }
     }
 
     #[test]

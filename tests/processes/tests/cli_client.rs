@@ -139,3 +139,16 @@ async fn new_replica_logs_how_to_add_it() {
     assert!(log.contains("synod member add 4"), "{log}");
     assert!(!log.contains("ERROR") && !log.contains("readmit"), "{log}");
 }
+
+#[tokio::test]
+async fn endless_value_is_rejected_at_its_limit() {
+    let mut set = synod_processes::process::command("synod");
+    set.args(["value", "set", "limit", "-", "--endpoints", "127.0.0.1:9"]);
+    let output = set
+        .stdin(std::fs::File::open("/dev/zero").unwrap())
+        .output()
+        .await
+        .unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(error.contains("stdin has more than 65536 bytes"), "{error}");
+}

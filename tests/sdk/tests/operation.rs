@@ -31,6 +31,31 @@ async fn unsafe_or_wrong_configuration_is_rejected() {
             "give either one database with --database or SYNOD_DATABASE_URL, or a table `databases`",
         ),
         (
+            database,
+            &[("SYNOD_LOG", "warning")],
+            "SYNOD_LOG or `log`: invalid log filter `warning`: `warning` is none of the levels",
+        ),
+        (
+            database,
+            &[("SYNOD_NAME", "orders\r")],
+            "the variable SYNOD_NAME ends with a carriage return",
+        ),
+        (
+            database,
+            &[("\u{feff}SYNOD_ENDPOINTS", "127.0.0.1:1")],
+            "the variable SYNOD_ENDPOINTS begins with a byte order mark",
+        ),
+        (
+            database,
+            &[("SYNOD_LISTEN", "tcp://secret@127.0.0.1:7404")],
+            "without `tcp://`; write `127.0.0.1:7404`",
+        ),
+        (
+            "databases.order-db.url = 'postgres://127.0.0.1:1/a'",
+            &[("SYNOD_DATABASES__ORDER_DB__URL", "oracle://127.0.0.1:1/a")],
+            "the database `order-db`: `url` must start with",
+        ),
+        (
             "\nlisten = 1",
             &[],
             "agent.toml:2: invalid type: integer `1`, expected a string",

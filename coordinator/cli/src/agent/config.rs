@@ -303,7 +303,16 @@ fn set(table: &mut Table, path: &[&str], text: &str) -> Result<(), String> {
         ),
         [key] => (key, text.into()),
         _ => {
-            let inner = table.entry(path[0]).or_insert_with(|| Table::new().into());
+            // A variable's name can have neither lower case nor a hyphen or a dot, whereas a key in the file can.
+            let is_meant = |key: &&String| key.to_lowercase().replace(['-', '.'], "_") == path[0];
+            let key = match Vec::from_iter(table.keys().filter(is_meant))[..] {
+                [] => path[0].to_owned(),
+                [key] => key.clone(),
+                [one, other, ..] => {
+                    return Err(format!("it could mean `{one}` or `{other}`; rename one of them"));
+                }
+            };
+            let inner = table.entry(key).or_insert_with(|| Table::new().into());
             return set(inner.as_table_mut().ok_or("not a table")?, &path[1..], text);
         }
     };

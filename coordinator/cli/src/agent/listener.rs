@@ -50,6 +50,14 @@ pub(crate) enum Access {
 impl AgentListener {
     /// Listens on a path, or on `HOST:PORT`.
     pub(crate) async fn bind(address: &str, access: Option<Access>) -> Result<Self, CliError> {
+        if let Some((scheme, rest)) = address.split_once("://")
+            && scheme != "unix"
+        {
+            let host = rest.rsplit('@').next().unwrap_or_default();
+            return Err(invalid(format!(
+                "--listen, SYNOD_LISTEN or `listen` takes a path or HOST:PORT, without `{scheme}://`; write `{host}`"
+            )));
+        }
         if address.contains('/') {
             let path = std::path::absolute(address.trim_start_matches("unix://")).map_err(invalid)?;
             let listener = bind_unix(&path).await.map_err(|error| {

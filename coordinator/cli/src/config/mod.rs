@@ -20,7 +20,7 @@ use synod_coordinator::config::{
 use synod_proto::ids::ReplicaId;
 use synod_proto::limits::{DEFAULT_WATERMARK_LAG_MS, MAX_DEADLINE_MS, MAX_REPLICAS};
 use toml::Spanned;
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 
 /// Allowed segment sizes. Small segments are for tests; large ones are slow to create, since they are
 /// zero-filled first.
@@ -331,10 +331,18 @@ pub(crate) fn parse_peer(peer: &str) -> Result<(u8, String), String> {
 }
 
 pub(crate) fn log_filter(filter: &str) -> Result<Targets, String> {
-    let parsed = filter.parse();
-    parsed.map_err(|error| {
-        format!(
-            "invalid log filter `{filter}`: {error}; expected a value such as `info` or `synod=debug,warn`"
-        )
-    })
+    // Any other word would be taken for a module's name, and turn the rest of the log off.
+    let is_unknown = |directive: &&str| {
+        !directive.contains('=')
+            && !directive.starts_with("synod")
+            && directive.parse::<LevelFilter>().is_err()
+    };
+    let problem = match (filter.split(',').find(is_unknown), filter.parse::<Targets>()) {
+        (None, Ok(targets)) => return Ok(targets),
+        (Some(word), _) => format!("`{word}` is none of the levels off, error, warn, info, debug and trace"),
+        (None, Err(error)) => error.to_string(),
+    };
+    Err(format!(
+        "invalid log filter `{filter}`: {problem}; expected a value such as `info` or `synod=debug,warn`"
+    ))
 }

@@ -15,6 +15,7 @@ use std::io::Read as _;
 use std::process::ExitCode;
 pub(super) use supervisor::{SuperviseArgs, supervise};
 use synod_console::text::lock_mode;
+use synod_proto::limits::MAX_VALUE_BYTES;
 use synod_proto::locks::LockName;
 use synod_proto::v1;
 use synod_proto::v1::put_value_response::Result as PutResult;
@@ -340,8 +341,15 @@ fn set(
     let value = match value {
         Some("-") => {
             let mut bytes = Vec::new();
-            let read = std::io::stdin().read_to_end(&mut bytes);
+            let read = std::io::stdin()
+                .take(MAX_VALUE_BYTES as u64 + 1)
+                .read_to_end(&mut bytes);
             read.map_err(|error| CliError::new(ExitKind::Failed, format!("cannot read stdin: {error}")))?;
+            if bytes.len() > MAX_VALUE_BYTES {
+                let text =
+                    format!("stdin has more than {MAX_VALUE_BYTES} bytes, which is the limit of a value");
+                return Err(CliError::new(ExitKind::Failed, text));
+            }
             Some(bytes.into())
         }
         other => other.map(|text| text.as_bytes().to_vec().into()),
