@@ -99,12 +99,13 @@ async fn client_outside_the_transaction_gets_a_reference_in_place_of_an_errors_t
     assert_eq!(code_and_message(&refusal), (Code::OutOfRange, "too few"));
 }
 
-/// HTTP/2 clients accept 16 KiB of headers. A larger error keeps its code and the start of its message, is
+/// grpc-java accepts 8 KiB of headers. A larger error keeps its code and the start of its message, is
 /// marked as truncated, and is not mistaken for an outage.
 #[tokio::test]
 async fn oversized_rejection_is_truncated_and_keeps_its_code() {
     type Rejection = fn() -> Status;
-    let rejections: [(&str, Rejection); 6] = [
+    let rejections: [(&str, Rejection); 7] = [
+        ("xxxx", || Status::out_of_range("x".repeat(8_000))),
         ("xxxx", || Status::out_of_range("x".repeat(20_000))),
         ("5 € 5 €", || Status::out_of_range("5 € ".repeat(5_000))),
         ("no", || {
@@ -186,7 +187,7 @@ async fn long_message_does_not_displace_short_metadata() {
         Some(&b"ada"[..])
     );
     assert!(
-        rejection.message().len() > 4_000,
+        rejection.message().len() > 2_000,
         "the message keeps as much as fits"
     );
 }

@@ -9,7 +9,6 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
 use http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode};
-use percent_encoding::percent_decode;
 use synod_participant_core::inbox::{FORCE_ADVICE, ID_CONFLICT};
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 
@@ -188,7 +187,7 @@ impl InboxRoute {
                 ATTEMPT_HEADER | FORCED_HEADER | "accept" | "accept-encoding" => None,
                 name if TRANSPORT_HEADERS.contains(&name) => None,
                 name if name.starts_with("ce-") => {
-                    Some((name.to_owned(), percent_decode(value.as_bytes()).collect()))
+                    Some((name.to_owned(), wire::decode_header_value(value.as_bytes())))
                 }
                 name => Some((name.to_owned(), value.as_bytes().to_vec())),
             });

@@ -45,7 +45,7 @@ const ESCAPED_IN_URL: &AsciiSet = &NON_ALPHANUMERIC
 /// | response | the message |
 /// |---|---|
 /// | 2xx | is delivered. That is all a sink can know: some frameworks respond so even if their handler failed |
-/// | none, 3xx, 401, 403, 404, 405, 408, 410, 429, 502, 503, 504 | is retried without limit. Redirects are not followed |
+/// | none, 3xx, 401, 403, 404, 405, 408, 410, 429, 502 to 504, Cloudflare's 520 to 526 and 530 | is retried without limit. Redirects are not followed |
 /// | 422 from an [`InboxRoute`](super::InboxRoute), which adds the header `synod-permanent` | becomes a dead letter at once |
 /// | any other | uses up its attempts, and becomes a dead letter |
 ///
@@ -145,7 +145,9 @@ impl HttpSink {
         let status = response.status();
         let kind = match status.as_u16() {
             200..=299 => return Ok(()),
-            300..=399 | 401 | 403..=405 | 408 | 410 | 429 | 502..=504 => SendErrorKind::Unavailable,
+            300..=399 | 401 | 403..=405 | 408 | 410 | 429 | 502..=504 | 520..=526 | 530 => {
+                SendErrorKind::Unavailable
+            }
             422 if response.headers().contains_key(PERMANENT_HEADER) => SendErrorKind::Permanent,
             _ => SendErrorKind::Rejected,
         };

@@ -275,3 +275,18 @@ fn topic_is_the_origin_unless_the_source_routes_an_outboxs_message_by_its_own() 
         assert_eq!((&*delivery.topic, delivery.event_type()), (topic, "placed"));
     }
 }
+
+#[test]
+#[cfg(feature = "http")]
+fn http_header_is_unquoted_and_then_percent_decoded_once() {
+    for (sent, expected) in [
+        ("order%2017", "order 17"),
+        (r#""order 17""#, "order 17"),
+        (r#""say \"%2541\" \\""#, r#"say "%41" \"#),
+        ("%22order%22", r#""order""#),
+        (r#"""#, r#"""#),
+    ] {
+        let decoded = super::wire::decode_header_value(sent.as_bytes());
+        assert_eq!(decoded, expected.as_bytes(), "{sent}");
+    }
+}

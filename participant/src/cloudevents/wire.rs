@@ -229,6 +229,20 @@ fn is_plain(byte: u8) -> bool {
     byte.is_ascii_graphic() && !b"\"%".contains(&byte)
 }
 
+/// Decodes the value of an attribute's HTTP header. An older sender may have made it a quoted string, which is undone before the
+/// percent-encoding (CloudEvents HTTP protocol binding, section 3.1.3.2).
+#[cfg(feature = "http")]
+pub(super) fn decode_header_value(value: &[u8]) -> Vec<u8> {
+    let [b'"', quoted @ .., b'"'] = value else {
+        return percent_encoding::percent_decode(value).collect();
+    };
+    let (mut bytes, mut unquoted) = (quoted.iter(), Vec::new());
+    while let Some(byte) = bytes.next() {
+        unquoted.extend(if *byte == b'\\' { bytes.next() } else { Some(byte) });
+    }
+    percent_encoding::percent_decode(&unquoted).collect()
+}
+
 /// Replaces the attributes among the headers by those of an event in structured mode, and returns its data. The headers'
 /// own may be stale: Kafka Streams copies them from its input.
 fn unwrap_structured(headers: &mut BTreeMap<String, Vec<u8>>, body: &[u8]) -> Result<Bytes, String> {

@@ -2,6 +2,8 @@
 
 mod barrier;
 mod class;
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+mod codes;
 #[cfg(any(feature = "axum", feature = "grpc"))]
 pub(crate) mod public;
 mod publish;
@@ -66,8 +68,9 @@ pub enum AttachError {
     /// [`Rebind`](crate::stores::Rebind)). Nothing was modified.
     #[error(
         "the database {database} belongs to coordinator {found}, but this process is connected to \
-         {expected}; check the addresses. To move the database to this coordinator, stop the service \
-         and run `synod database rebind DATABASE --from {found} --to {expected} --author NAME --reason \
+         {expected}; check the addresses. If the database is a copy, stop the service and run `synod database \
+         identify DATABASE --as copy --force --author NAME --reason TEXT`. To move the original to this \
+         coordinator instead, run `synod database rebind DATABASE --from {found} --to {expected} --author NAME --reason \
          TEXT`, where DATABASE is its redb file or URL"
     )]
     ForeignClusterId {

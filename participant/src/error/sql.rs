@@ -2,25 +2,9 @@
 
 use sqlx::error::DatabaseError;
 
+use super::codes::{TransientCause, transient_cause};
 use super::text::{DATABASE_ERROR, DATABASE_ERROR_CODE, database_label, explain_certificate};
 use super::{ResourceError, RetryAdvice, chain};
-
-/// PostgreSQL error codes after which a new transaction may succeed: conflicts, deadlocks, timeouts,
-/// exhausted prepared transactions or connections, terminated connections, and a server that is stopping,
-/// starting or read-only during a switchover.
-#[cfg(feature = "postgres")]
-const TRANSIENT_POSTGRES_CODES: [&str; 13] = [
-    "40001", "40P01", "55P03", "57014", "53200", "53300", "25P03", "25P04", "25006", "57P01", "57P02",
-    "57P03", "57P05",
-];
-
-/// MySQL and MariaDB error codes after which a new transaction may succeed. The server returns 1402, 1613 or 1614
-/// after it has rolled back an XA transaction. MySQL has its own codes for a statement timeout (3024), `NOWAIT` (3572)
-/// and an idle timeout (4031).
-#[cfg(feature = "mysql")]
-const TRANSIENT_MYSQL_CODES: [u16; 16] = [
-    1213, 1205, 1020, 1040, 1053, 1317, 1927, 1969, 1290, 1792, 1402, 1613, 1614, 3024, 3572, 4031,
-];
 
 /// Returns the retry advice for a database or connection error from sqlx, and `None` for other errors.
 pub(crate) fn retry_advice(error: &sqlx::Error) -> Option<RetryAdvice> {
@@ -74,56 +58,52 @@ fn server_code(error: &dyn DatabaseError) -> String {
 }
 
 fn is_transient_at_server(error: &dyn DatabaseError) -> bool {
-    let mut is_transient = false;
+    cause_at_server(error).is_some()
+}
+
+/// Classifies an error by its code, and by what else the driver reports.
+fn cause_at_server(error: &dyn DatabaseError) -> Option<TransientCause> {
+    let code = server_code(error);
+    let cause = transient_cause(&code);
     #[cfg(feature = "postgres")]
     if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>() {
         // After a schema change, a prepared statement fails once on each connection.
-        let is_stale = error.routine() == Some("RevalidateCachedQuery");
-        is_transient = TRANSIENT_POSTGRES_CODES.contains(&error.code()) || is_stale;
+        if error.routine() == Some("RevalidateCachedQuery") {
+            return Some(TransientCause::Interruption);
+        }
+        let ends_connection = error.severity() == sqlx::postgres::PgSeverity::Fatal;
+        let is_about_connection = matches!(
+            cause,
+            Some(TransientCause::BrokenConnection | TransientCause::RejectedLogin)
+        );
+        return cause.filter(|_| ends_connection || !is_about_connection);
     }
-    #[cfg(feature = "mysql")]
-    if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
-        is_transient = TRANSIENT_MYSQL_CODES.contains(&error.number());
-    }
-    is_transient || is_rejected_login(error)
+    // This is MariaDB's code for a locked account, and unrelated on MySQL.
+    cause.filter(|_| code != "4151" || error.message().contains("locked"))
 }
 
 /// Returns whether the server rejected the credentials of a new connection, as it may during their rotation.
 pub(crate) fn is_rejected_login(error: &dyn DatabaseError) -> bool {
-    #[cfg(feature = "postgres")]
-    if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>() {
-        // An application's function can raise these codes too, but not with this severity.
-        return error.code().starts_with("28") && error.severity() == sqlx::postgres::PgSeverity::Fatal;
-    }
-    // A wrong password (1045, 1698), an expired one (1862), or a locked account.
-    #[cfg(feature = "mysql")]
-    if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
-        // 4151 is MariaDB's code for the last, and unrelated on MySQL.
-        let is_locked = error.number() == 4151 && error.message().contains("locked");
-        return is_locked || [1045, 1698, 1862, 3118, 3955].contains(&error.number());
-    }
-    false
+    cause_at_server(error) == Some(TransientCause::RejectedLogin)
 }
 
-/// Classifies an error that another process got from a server, by its SQLSTATE (PostgreSQL) or its number (MySQL).
+/// Returns whether the server refused a connection because the role, the database or the server has too many.
+pub(crate) fn is_connection_limit(error: &sqlx::Error) -> bool {
+    error.as_database_error().and_then(cause_at_server) == Some(TransientCause::ConnectionLimit)
+}
+
+/// Classifies an error that another process got from a server during its work, which can raise some codes itself.
 #[cfg(feature = "agent")]
 pub(crate) fn is_transient_code(code: &str) -> bool {
-    // Such a process is read-only after it has ended its own transaction. Class 08 is a broken connection.
-    (TRANSIENT_POSTGRES_CODES.contains(&code) && code != "25006")
-        || (code.len() == 5 && code.starts_with("08"))
-        || code
-            .parse()
-            .is_ok_and(|number| TRANSIENT_MYSQL_CODES.contains(&number))
+    // Such a process is read-only after it has ended its own transaction.
+    transient_cause(code).is_some_and(|cause| cause != TransientCause::RejectedLogin) && code != "25006"
 }
 
 /// Returns whether a code means an outage if it occurs before the work, which therefore cannot have caused it.
 #[cfg(feature = "agent")]
 pub(crate) fn is_outage_before_work(code: &str) -> bool {
     // A standby rejects `SET TRANSACTION READ WRITE` with 0A000.
-    let read_only_server = ["0A000", "25006", "1836"];
-    // A wrong or expired password, or a locked account, as during a rotation.
-    let failed_login = ["28000", "28P01", "1045", "1820", "1862", "3118", "4151"];
-    read_only_server.contains(&code) || failed_login.contains(&code)
+    code == "0A000" || transient_cause(code).is_some()
 }
 
 /// Returns whether an inbox handler that gets this error would probably get it in every attempt, although its retry

@@ -1,5 +1,5 @@
-//! Truncation of error response headers. HTTP/2 clients accept 16 KiB of headers and reset the stream beyond
-//! that. A reset looks like an outage, so a permanent error with a long message would be retried repeatedly.
+//! Truncation of error response headers. grpc-java accepts 8 KiB of headers, and other clients 16 KiB. Beyond that, a client resets
+//! the stream. A reset looks like an outage, so a permanent error with a long message would be retried repeatedly.
 
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -11,9 +11,12 @@ use crate::call::{MAX_VOTES_BYTES, VOTES_HEADER};
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// Maximum size of headers or trailers: 1 KiB below the clients' limit, to allow for headers added in
+/// Maximum size of headers or trailers: 1 KiB below most clients' limit, to allow for headers added in
 /// transit.
 const MAX_HEADER_BYTES: usize = 15 << 10;
+
+/// The size to which an error's headers are truncated, unless its votes leave too little of that. It suits every client.
+const MAX_ERROR_HEADER_BYTES: usize = 7 << 10;
 
 /// Minimum space reserved for the encoded error message.
 const MIN_MESSAGE_BYTES: usize = 2 << 10;
@@ -52,7 +55,7 @@ fn byte_count(headers: &HeaderMap) -> usize {
 /// be truncated.
 pub(crate) fn truncate_to_limit(headers: &mut HeaderMap) -> Result<(), TooMuchMetadata> {
     let byte_count_before = byte_count(headers);
-    if byte_count_before <= MAX_HEADER_BYTES {
+    if byte_count_before <= MAX_ERROR_HEADER_BYTES {
         return Ok(());
     }
     let is_status_header = |(name, _): &(&HeaderName, &HeaderValue)| **name == STATUS || **name == MESSAGE;
@@ -63,13 +66,14 @@ pub(crate) fn truncate_to_limit(headers: &mut HeaderMap) -> Result<(), TooMuchMe
         .collect();
     let Some(status) = Status::from_header_map(&status_headers).filter(|status| status.code() != Code::Ok)
     else {
-        return Err(TooMuchMetadata {
-            byte_count: byte_count_before,
-        });
+        return match byte_count_before {
+            ..=MAX_HEADER_BYTES => Ok(()),
+            byte_count => Err(TooMuchMetadata { byte_count }),
+        };
     };
     headers.remove(MESSAGE);
     let space_left = |headers: &HeaderMap| {
-        MAX_HEADER_BYTES.saturating_sub(byte_count(headers) + MESSAGE.as_str().len() + OVERHEAD_BYTES)
+        MAX_ERROR_HEADER_BYTES.saturating_sub(byte_count(headers) + MESSAGE.as_str().len() + OVERHEAD_BYTES)
     };
     let mut suffix = "";
     // Details and metadata are machine-readable, so drop them whole instead of truncating them.
@@ -89,7 +93,7 @@ pub(crate) fn truncate_to_limit(headers: &mut HeaderMap) -> Result<(), TooMuchMe
     // Percent-encoding can turn one byte into three.
     let text = truncate_to(
         status.message().to_owned(),
-        space_left(headers) / 3 - METADATA_DROPPED.len(),
+        space_left(headers).max(MIN_MESSAGE_BYTES) / 3 - METADATA_DROPPED.len(),
     );
     Status::new(status.code(), text + suffix)
         .add_header(headers)

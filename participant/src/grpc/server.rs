@@ -25,7 +25,7 @@ impl Participant {
     /// The layer checks each request's transaction context, prepares the method's branches, and adds their
     /// votes to the response. A request without a context passes through, but if its status was converted from an error,
     /// the message becomes a reference, under which the error is logged. An error response whose message,
-    /// details and metadata exceed the header limit of HTTP/2 clients (16 KiB) is truncated and marked as
+    /// details and metadata exceed the header limit of grpc-java (8 KiB) is truncated and marked as
     /// such, because the client would otherwise see a broken stream.
     #[must_use]
     pub fn grpc_layer(&self) -> TransactionLayer {

@@ -10,6 +10,8 @@ pub(super) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A setting's names and its accepted values, with all their aliases. The first of each is the one that is set.
 type ForcedSetting = (&'static [&'static str], &'static [&'static str]);
 
+const OPENSSL_CA_VARIABLES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
+
 const TRUE: &[&str] = &["true", "t", "1"];
 const FALSE: &[&str] = &["false", "f", "0"];
 
@@ -112,6 +114,15 @@ fn with_forced(config: &ClientConfig, settings: &[ForcedSetting]) -> Result<Clie
     }
     let given = config.config_map();
     let mut forced = config.clone();
+    // The OpenSSL in a static binary does not know where this system keeps its CAs.
+    let uses_tls = protocol.is_some_and(|protocol| protocol.to_ascii_lowercase().ends_with("ssl"));
+    let names_ca = given.keys().any(|name| name.starts_with("ssl.ca."))
+        || OPENSSL_CA_VARIABLES
+            .iter()
+            .any(|name| std::env::var_os(name).is_some());
+    if uses_tls && !names_ca {
+        forced.set("ssl.ca.location", "probe");
+    }
     for (names, values) in settings {
         for (&name, &value) in &given {
             // librdkafka accepts a per-topic setting with or without this prefix.

@@ -201,6 +201,8 @@ async fn sink_classifies_responses_follows_no_redirect_and_pauses_on_request() {
         ("422", rejected, false),
         ("500", rejected, false),
         ("503", unavailable, true),
+        ("522", unavailable, false),
+        ("530", unavailable, false),
     ] {
         assert_eq!(
             (send(status).await, sink.ready(status).await.is_err()),

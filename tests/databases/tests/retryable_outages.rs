@@ -22,6 +22,28 @@ async fn postgres_outage_is_retryable_on_every_path() {
     .await;
 }
 
+#[tokio::test]
+async fn mysql_codes_of_outages_are_retryable() {
+    let pool = sqlx::MySqlPool::connect(crate::mysql::SERVER.url())
+        .await
+        .unwrap();
+    for (code, is_retryable) in [
+        (1203, true),
+        (1226, true),
+        (1412, true),
+        (1836, true),
+        (3032, true),
+        (1062, false),
+    ] {
+        let signal = format!("SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = {code}");
+        let error = sqlx::raw_sql(AssertSqlSafe(signal))
+            .execute(&pool)
+            .await
+            .unwrap_err();
+        assert_eq!(synod::is_retryable(&error), is_retryable, "{error}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn mysql_outage_is_retryable_on_every_path() {
     let server = crate::start_mysql().unwrap();

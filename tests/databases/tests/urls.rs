@@ -49,6 +49,19 @@ async fn parameter_that_the_driver_would_ignore_is_rejected() {
     synod_snapshots::assert_snapshot!(transcript);
 }
 
+#[tokio::test]
+async fn host_can_be_a_parameter_as_in_libpq() {
+    let server = &crate::postgres::SERVER;
+    server.create_database("parameters").unwrap();
+    let (host, port) = (server.address().ip(), server.address().port());
+    for url in [
+        format!("postgresql://postgres@/parameters?host={host}&port={port}"),
+        format!("postgresql://postgres@:{port}/parameters?host={host}"),
+    ] {
+        PostgresDatabase::open(&url).await.unwrap();
+    }
+}
+
 /// sqlx caches the certificate in its connect options.
 #[tokio::test(flavor = "multi_thread")]
 async fn d15_client_certificate_is_read_for_each_login() {

@@ -34,7 +34,7 @@ pub(super) const DRIVER: Driver<MySqlConnection> = Driver {
     tls_level,
     without_tls_cache: |options| options.clone().ssl_mode(options.get_ssl_mode()),
     // The limit overrides the connection's `sql_select_limit`.
-    read_only_sql: "SELECT @@GLOBAL.read_only OR @@GLOBAL.innodb_read_only LIMIT 1",
+    is_read_only: super::server::IS_READ_ONLY,
     reject_replica: |connection| Box::pin(server::reject_replica(connection)),
 };
 

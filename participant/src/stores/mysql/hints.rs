@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use super::error_number;
 use super::messages::DIALECT;
+use super::server::IS_READ_ONLY;
 use crate::outbox::store::{HintChannel, HintHandler};
 use crate::resource::ResourceError;
 use crate::stores::sql::{
@@ -56,7 +57,7 @@ impl HintChannel for SqlStore<MySqlConnection> {
         let locking = connection.run_script(DIALECT.literal_sql(&lock));
         timeout(HINT_CHECK_INTERVAL, locking).await.map_err(silent)??;
         let wait = format!(
-            "SELECT CAST(SLEEP({}) AS SIGNED), CAST(@@GLOBAL.read_only + 0 AS SIGNED) LIMIT 1",
+            "SELECT CAST(SLEEP({}) AS SIGNED), CAST({IS_READ_ONLY} AS SIGNED) LIMIT 1",
             HINT_CHECK_INTERVAL.as_secs()
         );
         while permit.is_valid() {

@@ -8,6 +8,7 @@ use sqlx::MySqlConnection;
 use synod_proto::ids::BranchId;
 
 use super::messages::DIALECT;
+use super::server::IS_READ_ONLY;
 use super::termination::{is_open_sql, kill_sql};
 use super::transaction_sql::AUTOCOMMIT;
 use super::{MySqlInner, XaBranchPhase, error_number, server, xid};
@@ -52,8 +53,7 @@ const READ_ONLY: u16 = 1290;
 /// Error code with which MySQL denies `XA RECOVER`. Its message speaks of a fatal error and inconsistent data.
 const RECOVER_DENIED: u16 = 1401;
 
-/// Ends a script with error [`TOO_MANY_ROWS`] if the server is read-only.
-const REQUIRE_WRITABLE: &str = "DO IF(@@GLOBAL.read_only, (SELECT 1 UNION SELECT 2), 0)";
+/// Error code with which a script ends at its check for a read-only server.
 const TOO_MANY_ROWS: u16 = 1242;
 
 /// MariaDB loses track of a branch that is finished while its connection closes, or after that was reset.
@@ -78,7 +78,7 @@ async fn is_writable(connection: &mut PooledConnection<MySqlConnection>) -> bool
     if !connection.is_check_due() {
         return true;
     }
-    let read_only = with_timeout(connection.run_script("SELECT @@GLOBAL.read_only".to_owned())).await;
+    let read_only = with_timeout(connection.run_script(format!("SELECT {IS_READ_ONLY}"))).await;
     read_only.is_ok_and(|result| result.value() == Some(&SqlValue::Integer(0)))
 }
 
@@ -202,7 +202,8 @@ impl MySqlInner {
         if self.flavor.finishes_while_read_only() {
             // A switchover waits only for what was written before the server became read-only, so an outcome must not
             // be acknowledged if that happened in between.
-            text = format!("{REQUIRE_WRITABLE}; {text}; {REQUIRE_WRITABLE}");
+            let require_writable = format!("DO IF({IS_READ_ONLY}, (SELECT 1 UNION SELECT 2), 0)");
+            text = format!("{require_writable}; {text}; {require_writable}");
         }
         match with_timeout(connection.run_script(text)).await {
             Err(error) if error_number(&error) == Some(TOO_MANY_ROWS) => {

@@ -9,6 +9,11 @@ use super::flavor::Flavor;
 use crate::resource::ResourceError::{self, Invalid};
 use crate::stores::sql::{CheckSettings, DataLossPolicy, ServerAccess, SqlConnection as _};
 
+/// An expression that is 1 if the server rejects writes, and otherwise 0. In MariaDB 12, `read_only` is a word such as `ON`, whose
+/// numeric value is 0. An Aurora reader sets only `innodb_read_only`.
+pub(super) const IS_READ_ONLY: &str =
+    "(CONCAT(@@GLOBAL.read_only) NOT IN ('0', 'OFF') OR @@GLOBAL.innodb_read_only)";
+
 /// What a database is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Usage {
@@ -95,10 +100,14 @@ pub(super) async fn check(
     data_loss: DataLossPolicy,
     expression: &str,
 ) -> Result<ServerReport, ResourceError> {
-    let text = "SELECT VERSION(), @@GLOBAL.innodb_flush_log_at_trx_commit, @@GLOBAL.read_only, @@GLOBAL.innodb_rollback_on_timeout, \
+    let text = "@@GLOBAL.innodb_rollback_on_timeout, \
                 @@GLOBAL.log_bin AND @@GLOBAL.sync_binlog <> 1, @@GLOBAL.log_bin AND NOT @@SESSION.sql_log_bin, \
                 FIND_IN_SET('EMPTY_STRING_IS_NULL', @@SESSION.sql_mode), FALSE /*!90600 OR TRUE */";
-    let result = connection.run_script(format!("{text}, {expression}")).await?;
+    let result = connection
+        .run_script(format!(
+            "SELECT VERSION(), @@GLOBAL.innodb_flush_log_at_trx_commit, {IS_READ_ONLY}, {text}, {expression}"
+        ))
+        .await?;
     let Some(
         [
             version,

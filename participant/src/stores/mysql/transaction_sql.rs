@@ -8,6 +8,7 @@ use synod_proto::ids::BranchId;
 
 use super::flavor::Flavor;
 use super::messages::DIALECT;
+use super::server::IS_READ_ONLY;
 use super::{termination, xid};
 use crate::stores::sql::ConnectionOwner::{self, Application, Library};
 use crate::stores::sql::{
@@ -359,7 +360,7 @@ pub(super) fn handler_xid(tag: u64) -> String {
 
 /// `XA START` succeeds on a read-only server, and an administrator's login could even write there.
 fn writable_server() -> SessionCheck {
-    SessionCheck::new("NOT @@GLOBAL.read_only", READ_ONLY_SERVER)
+    SessionCheck::new(format!("NOT {IS_READ_ONLY}"), READ_ONLY_SERVER)
 }
 
 /// No agent would look for a branch that is prepared in a copy of the database (T11). A session computes the fingerprint

@@ -34,7 +34,7 @@ pub(super) const DRIVER: Driver<PgConnection> = Driver {
         PgSslMode::VerifyFull => Some(TlsLevel::Verified),
     },
     without_tls_cache: |options| options.clone().ssl_mode(options.get_ssl_mode()),
-    read_only_sql: "SELECT current_setting('transaction_read_only')::bool",
+    is_read_only: "current_setting('transaction_read_only')::bool",
     // A standby never accepts writes.
     reject_replica: |_| Box::pin(async { Ok(()) }),
 };

@@ -7,12 +7,12 @@ use std::time::Duration;
 use sqlx::Connection;
 use tokio::time::Instant;
 
-use super::connector::is_connection_limit;
 use super::pool::{
     CHECK_INTERVAL, SETUP_STEP_TIMEOUTS, SLOW_STEP_TIMEOUT, is_timeout, timeout_error, within_connect_timeout,
 };
 use super::slots::Slot;
 use super::{ConnectionPool, PooledConnection, SqlConnection};
+use crate::error::sql::is_connection_limit;
 
 /// Time between connection attempts while the server refuses them because of a connection limit.
 const REFUSAL_BACKOFF: Duration = Duration::from_millis(500);

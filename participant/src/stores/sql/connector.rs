@@ -15,7 +15,7 @@ use super::SqlConnection;
 use super::pool::{SLOW_STEP_TIMEOUT, is_timeout, within_connect_timeout};
 use super::url::{DatabaseUrl, Driver, Host, TlsLevel};
 use crate::confinement;
-use crate::error::sql::is_rejected_login;
+use crate::error::sql::{is_connection_limit, is_rejected_login};
 use crate::error::text::explain_certificate;
 use crate::resource::ResourceError;
 use crate::url_parameters::UrlError;
@@ -423,16 +423,4 @@ pub(super) fn describe(error: &sqlx::Error) -> String {
         error => error.to_string(),
     };
     explain_certificate(&text).unwrap_or(text)
-}
-
-/// Returns whether the server refused a connection because the role, the database or the server has too many.
-pub(super) fn is_connection_limit(error: &sqlx::Error) -> bool {
-    let Some(error) = error.as_database_error() else {
-        return false;
-    };
-    #[cfg(feature = "mysql")]
-    if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
-        return [1040, 1203, 1226].contains(&error.number());
-    }
-    error.code().is_some_and(|code| code == "53300")
 }

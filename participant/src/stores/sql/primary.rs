@@ -7,10 +7,11 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use sqlx::Connection;
 
-use super::connector::{describe, is_connection_limit};
+use super::connector::describe;
 use super::pool::{is_timeout, within_connect_timeout};
 use super::url::{Driver, Host};
 use super::{SqlConnection, SqlValue};
+use crate::error::sql::is_connection_limit;
 use crate::spawn_on_drop::spawn_on_drop;
 
 /// Time after which the next host is tried as well, so that a silent one does not hold it up (RFC 8305, section 5).
@@ -63,7 +64,9 @@ impl<C: Connection + SqlConnection + 'static> Driver<C> {
 
     /// Takes one round trip.
     pub(super) async fn require_writable(&self, connection: &mut C) -> Result<(), sqlx::Error> {
-        let is_read_only = connection.run_script(self.read_only_sql.to_owned()).await?;
+        let is_read_only = connection
+            .run_script(format!("SELECT {} LIMIT 1", self.is_read_only))
+            .await?;
         match is_read_only.value().map(SqlValue::integer) {
             Some(0) => Ok(()),
             _ => Err(io::Error::other("the server is read-only or a standby").into()),

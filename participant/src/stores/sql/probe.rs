@@ -11,8 +11,8 @@ use sqlx::Connection;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::checkout::Purpose;
-use super::connector::is_connection_limit;
 use super::{ConnectionPool, SqlConnection};
+use crate::error::sql::is_connection_limit;
 use crate::spawn_on_drop::spawn_on_drop;
 
 /// Age at which a statement is first probed, and the minimum time between two probes of one pool.

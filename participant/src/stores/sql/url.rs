@@ -50,8 +50,8 @@ pub(in crate::stores) struct Driver<C: Connection> {
     pub(in crate::stores) tls_level: fn(&C::Options) -> Option<TlsLevel>,
     /// Copies options without the certificates and keys that sqlx has cached in them.
     pub(in crate::stores) without_tls_cache: fn(&C::Options) -> C::Options,
-    /// A query that returns 1 if the server rejects writes.
-    pub(in crate::stores) read_only_sql: &'static str,
+    /// An expression that is 1 if the server rejects writes.
+    pub(in crate::stores) is_read_only: &'static str,
     /// Fails if the server is a replica, although it accepts writes.
     pub(in crate::stores) reject_replica: fn(&mut C) -> BoxFuture<'_, Result<(), ResourceError>>,
 }
@@ -139,9 +139,15 @@ impl<C: Connection> DatabaseUrl<C> {
             .iter()
             .filter(|(name, _)| *name != TARGET_SESSION_ATTRS);
         let query = Vec::from_iter(for_sqlx.map(|(name, value)| format!("{name}={value}"))).join("&");
+        let has_host_parameter = parameters
+            .iter()
+            .any(|(name, _)| *name != "port" && ADDRESS_PARAMETERS.contains(name));
         let mut hosts = Vec::new();
         for address in addresses.split(',') {
-            let options = format!("{scheme}://{credentials}{address}{path}?{query}").parse();
+            // sqlx needs a host after the credentials, even if a parameter replaces it.
+            let lacks_host = (address.is_empty() || address.starts_with(':')) && has_host_parameter;
+            let placeholder = if lacks_host { "localhost" } else { "" };
+            let options = format!("{scheme}://{credentials}{placeholder}{address}{path}?{query}").parse();
             let options = options.map_err(|error| Malformed(explain(&error, driver.tls_advice)))?;
             hosts.push(Host {
                 address: address.to_owned(),
