@@ -137,6 +137,7 @@ mod admin;
 mod clock;
 mod confinement;
 mod error;
+mod gate;
 mod panic;
 mod pruning;
 mod random;

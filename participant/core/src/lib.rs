@@ -31,6 +31,7 @@ extern crate std;
 pub mod access;
 pub mod branch;
 pub mod call_context;
+pub mod gate;
 pub mod inbox;
 pub mod relay;
 pub mod scope;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use serde_json::value::RawValue;
-use synod_proto::database::DatabaseName;
 use synod_proto::ids::{BranchId, Gtid, ResourceId};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -17,13 +16,13 @@ use super::fingerprint::Fingerprints;
 use super::protocol::AppError;
 use super::receipt::{Receipt, ReceiptTerms};
 use super::reply::{ScriptSet, millis};
-use crate::error::{AttachError, BoxError};
+use crate::error::BoxError;
 use crate::inbox::{ExternalHandler, Inbox, InboxError};
 use crate::metrics::MessageMetrics;
 use crate::outbox::store::Queue;
 use crate::outbox::{Consumer, Outbox};
 use crate::random::random_u64;
-use crate::resource::{BranchContext, PrepareResult, ResourceError};
+use crate::resource::{BranchContext, Gate, PrepareResult, ResourceError};
 use crate::session::{AttachOptions, Participant, WorkGuard};
 use crate::steps::external::{BarrierPlan, FinishTry, TryRequest};
 use crate::steps::{Barrier, BarrierError, BarrierStore, Phase, StepId, StepStore, Steps};
@@ -163,8 +162,7 @@ pub(super) trait Database: Send + Sync {
     /// Returns whether the outbox has a pending message, or a step has been neither confirmed nor cancelled.
     async fn has_pending_work(&self) -> Result<bool, ResourceError>;
 
-    /// Fails if the database has turned out to belong to another coordinator.
-    async fn check_cluster_id(&self) -> Result<(), AttachError>;
+    fn gate(&self) -> Gate;
 }
 
 pub(super) trait Store: StepStore + BarrierStore + ScriptStore {}
@@ -473,21 +471,7 @@ impl<S: Store> Database for SqlDatabase<S> {
         Ok(has_messages || !tables.open_tries(None).await?.is_empty())
     }
 
-    async fn check_cluster_id(&self) -> Result<(), AttachError> {
-        let Some((database, _)) = &self.attached else {
-            return Ok(());
-        };
-        let expected = database.participant().session().cluster_id();
-        match expected.zip(self.store.identity(None).await?.cluster_id) {
-            Some((expected, found)) if expected != found => Err(AttachError::ForeignClusterId {
-                database: synod_proto::database::Database {
-                    id: self.resource,
-                    name: DatabaseName::new(&self.name()),
-                },
-                expected,
-                found,
-            }),
-            _ => Ok(()),
-        }
+    fn gate(&self) -> Gate {
+        self.store.gate()
     }
 }

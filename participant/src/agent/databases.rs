@@ -15,6 +15,7 @@ use super::protocol::Failure;
 use super::served::ServedDatabase;
 use super::service::Service;
 use crate::error::{BoxError, is_retryable};
+use crate::gate::Standing;
 use crate::outbox::{Consumer, Queue};
 use crate::random::random_u64;
 use crate::resource::ResourceError;
@@ -40,6 +41,9 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a removed database has to respond to a query.
 const REMOVAL_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+const UNCONFIRMED: &str =
+    "it could be a copy, because no coordinator has accepted it through the configured addresses yet";
 
 /// A database of the service.
 #[derive(Clone)]
@@ -94,6 +98,17 @@ pub enum DatabaseHealth {
     Unavailable(String),
     /// It cannot be used, and waiting will not help. The agent still retries.
     Rejected(String),
+}
+
+impl DatabaseHealth {
+    /// Returns the health of a database whose gate is closed, and the reason (T33).
+    fn if_closed(standing: &Standing) -> Option<(Self, String)> {
+        match standing {
+            Standing::Presumed | Standing::Accepted => None,
+            Standing::Unconfirmed => Some((Self::Unavailable(UNCONFIRMED.into()), UNCONFIRMED.into())),
+            Standing::Rejected(reason) => Some((Self::Rejected(reason.clone()), reason.clone())),
+        }
+    }
 }
 
 /// An entry of the [`DatabaseList`].
@@ -278,7 +293,6 @@ impl DatabaseTask {
             let error = match self.try_open().await {
                 Ok(served) => {
                     self.update(|entry| entry.served = Some(served.clone()));
-                    self.set_health(DatabaseHealth::Available);
                     return served;
                 }
                 Err(error) => error,
@@ -345,11 +359,23 @@ impl DatabaseTask {
 
     async fn check_forever(&self, served: &ServedDatabase) {
         let (database, check) = (&served.name, served.database.scripts().health_check());
+        let mut standing = served.database.gate().subscribe();
+        if standing.borrow_and_update().may_act() {
+            self.set_health(DatabaseHealth::Available);
+        } else {
+            standing.mark_changed();
+        }
         loop {
-            sleep(CHECK_INTERVAL).await;
-            // The session has logged this error.
-            if let Err(error) = served.database.check_cluster_id().await {
-                self.set_health(DatabaseHealth::Rejected(error.to_string()));
+            _ = timeout(CHECK_INTERVAL, standing.changed()).await;
+            let closed = DatabaseHealth::if_closed(&standing.borrow_and_update());
+            if let Some((health, reason)) = closed {
+                if self.set_health(health).is_some() {
+                    tracing::warn!(
+                        database,
+                        reason,
+                        "the database's transactions, messages and cancels are stopped"
+                    );
+                }
                 continue;
             }
             match check.run().await {

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use synod_participant_core::relay::{
-    LoadMeter, Partitions, Relay, RelayOptions, RelayState, Share, plan_share,
+    LoadMeter, Partitions, RESERVATION_TTL, Relay, RelayOptions, RelayState, Share, plan_share,
 };
 use synod_proto::time::Timestamp;
 use tokio::sync::{Notify, watch};
@@ -222,7 +222,7 @@ impl Poller {
         let running = poller.clone();
         let handle = AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::select! {
-                never = running.maintain_leases() => never,
+                never = running.maintain_leases_while_open() => never,
                 never = running.poll_queues() => never,
                 never = running.receive_hints() => never,
             }
@@ -230,9 +230,25 @@ impl Poller {
         Arc::new(PollerTask { poller, handle })
     }
 
+    /// The workers have partitions only while the database's gate is open (T33).
+    async fn maintain_leases_while_open(&self) -> Infallible {
+        let gate = self.tables.gate();
+        self.joined.notified().await;
+        loop {
+            gate.wait_until_open().await;
+            tokio::select! {
+                biased;
+                () = gate.wait_until_closed() => {}
+                never = self.maintain_leases() => return never,
+            }
+            for lease in self.leases().values() {
+                lease.assigned.send_replace(Partitions::NONE);
+            }
+        }
+    }
+
     async fn maintain_leases(&self) -> Infallible {
         let mut is_failing = false;
-        self.joined.notified().await;
         loop {
             let updated = self.update_leases().await;
             // The workers continue, because an expired lease is harmless.
@@ -254,6 +270,13 @@ impl Poller {
         if !leases.keys().all(is_subscribed) {
             let queues = Vec::from_iter(self.leases().keys().cloned());
             self.tables.subscribe(&queues).await?;
+        }
+        // This precedes the claim, which overwrites the evidence.
+        for (queue, lease) in &leases {
+            if ownership_of(queue).is_some_and(|known| known.is_clock_set_back) {
+                let max_delay = lease.options.max_backoff.max(RESERVATION_TTL);
+                self.tables.advance_retries(queue, max_delay).await?;
+            }
         }
         let mut held = BTreeSet::new();
         for is_failing in [false, true] {

@@ -28,11 +28,12 @@ impl std::fmt::Debug for Relay {
 }
 
 impl Relay {
-    /// Stores the consumers' subscriptions.
+    /// Stores the consumers' subscriptions, unless the database is known to be a copy (T33).
     pub(crate) async fn subscribe(
         tables: Arc<dyn OutboxTables>,
         consumers: &[Consumer],
     ) -> Result<Self, ResourceError> {
+        tables.check_location().await?;
         let mut workers = BTreeMap::new();
         for consumer in consumers {
             for queue in consumer.queues() {

@@ -33,7 +33,7 @@ pub use super::poller::PollerSlot;
 
 use self::sealed::Sealed;
 use super::{DeadLetterPolicy, Delivery, Message, PublishError};
-use crate::resource::{Connection, DeliveryReporter, ResourceError, ResourceManager, TaskLease};
+use crate::resource::{Connection, DeliveryReporter, Gate, ResourceError, ResourceManager, TaskLease};
 
 /// Starts the consumer name of an inbox's queues. A publisher never writes to them.
 pub const INBOX_PREFIX: &str = "inbox:";
@@ -174,6 +174,12 @@ pub trait OutboxTables: Send + Sync {
     /// Returns the recorder of this database's relays.
     fn recorder(&self) -> &Arc<DeliveryRecorder>;
 
+    /// Returns the gate that the database's relays obey.
+    fn gate(&self) -> &Gate;
+
+    /// Fails if the database is known to be a copy.
+    async fn check_location(&self) -> Result<(), ResourceError>;
+
     /// Returns the id of the database.
     async fn resource(&self) -> Result<ResourceId, ResourceError>;
 
@@ -217,6 +223,11 @@ pub trait OutboxTables: Send + Sync {
 
     /// Passes those of these leases that `relay` holds to another relay, without extending them.
     async fn transfer(&self, _relay: &str, _queues: &[Queue], _successor: &str) -> Result<(), ResourceError> {
+        Ok(())
+    }
+
+    /// Makes the queue's retries due that are further away than any relay would have set them.
+    async fn advance_retries(&self, _queue: &Queue, _max_delay: Duration) -> Result<(), ResourceError> {
         Ok(())
     }
 
@@ -311,6 +322,8 @@ pub struct QueueOwnership {
     pub holder: String,
     /// Zero if the lease has expired.
     pub lease_left: Duration,
+    /// Whether the lease was last written at a time that the database's clock has not reached yet. It counts as expired.
+    pub is_clock_set_back: bool,
     /// Whether the holder is failing.
     pub is_offered: bool,
     /// The unexpired members, sorted by name.
@@ -322,7 +335,8 @@ pub struct QueueOwnership {
 impl QueueOwnership {
     /// Returns whether a relay's [claim](OutboxTables::claim) would succeed.
     pub(super) fn is_available_to(&self, relay: &str, is_failing: bool) -> bool {
-        self.holder == relay || self.lease_left.is_zero() || (self.is_offered && !is_failing)
+        let is_free = self.holder.is_empty() || self.lease_left.is_zero();
+        is_free || self.holder == relay || (self.is_offered && !is_failing)
     }
 }
 

@@ -19,6 +19,8 @@ use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, ResourceId};
 
 pub use crate::error::{ResourceError, RetryAdvice};
 #[doc(hidden)]
+pub use crate::gate::{AddressDigest, Gate};
+#[doc(hidden)]
 pub use crate::task_lease::TaskLease;
 pub use synod_participant_core::store::{
     BranchContext, FinishResult, InDoubtBranch, PrepareResult, Watermark,
@@ -333,6 +335,21 @@ pub trait ResourceManager: Send + Sync + 'static {
     /// Connects the relays of a built-in store's outbox to the participant that has attached it.
     #[doc(hidden)]
     fn set_delivery_reporter(&self, _reporter: DeliveryReporter) {}
+
+    /// Returns the gate that a built-in store's relays and steps obey.
+    #[doc(hidden)]
+    fn gate(&self) -> Gate {
+        Gate::default()
+    }
+
+    /// Returns the addresses through which a coordinator last accepted a built-in store, and replaces them if others are given.
+    #[doc(hidden)]
+    fn exchange_addresses(
+        &self,
+        _accepted: Option<AddressDigest>,
+    ) -> impl Future<Output = Result<Option<AddressDigest>, ResourceError>> + Send {
+        async { Ok(None) }
+    }
 
     /// Connects a built-in store to the deadlock detector.
     #[doc(hidden)]

@@ -7,6 +7,7 @@ use synod_proto::ids::ResourceId;
 use synod_proto::limits::MAX_RESOURCES;
 
 use super::resource::ErasedResource;
+use crate::gate::Standing;
 
 /// Identifies who has attached a database, so that detaching it does not affect another owner of the same database. Each entry
 /// in an agent's configuration is an owner. An application has only the default one.
@@ -34,6 +35,13 @@ pub(super) struct Attachments(BTreeMap<ResourceId, Vec<Attachment>>);
 impl Attachments {
     pub(super) fn get(&self, id: ResourceId) -> Option<Arc<dyn ErasedResource>> {
         Some(self.0.get(&id)?.last()?.store.clone())
+    }
+
+    /// Changes the standing of all resource managers of a database.
+    pub(super) fn update_standing(&self, id: ResourceId, change: impl Fn(&mut Standing)) {
+        for attachment in self.0.get(&id).into_iter().flatten() {
+            attachment.store.shared_gate().update(&change);
+        }
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = ResourceId> {

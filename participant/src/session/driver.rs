@@ -10,6 +10,7 @@ use super::shared_branch::SharedBranchRegistry;
 use super::stream::{self, RequestQueue};
 use super::waiters::WaiterRegistry;
 use crate::error::AttachError;
+use crate::gate::{AddressDigest, Standing, digest_of};
 use crate::pruning::Pruner;
 use crate::random::{random_id, random_u64};
 use crate::resource::{InDoubtBranch, ResourceError, Watermark};
@@ -83,6 +84,8 @@ pub(super) enum SessionCommand {
 /// State that handles read directly, without a round trip to the driver.
 pub(super) struct SharedSessionState {
     pub(super) instance: InstanceId,
+    /// Of the configured addresses. `None` in a tool, whose addresses are not those of a database's service.
+    pub(super) addresses: Option<AddressDigest>,
     /// Only the driver steps the core; handles inspect it.
     core: Mutex<Session>,
     attachments: Mutex<Attachments>,
@@ -125,6 +128,18 @@ impl SharedSessionState {
         Database { id, name }
     }
 
+    /// Notes that a database belongs to the coordinator `found`, whereas this process has reached `expected`.
+    fn on_foreign_coordinator(&self, id: ResourceId, expected: ClusterId, found: ClusterId) -> AttachError {
+        let error = AttachError::ForeignClusterId {
+            database: self.database(id),
+            expected,
+            found,
+        };
+        self.attachments()
+            .update_standing(id, |standing| standing.on_foreign_coordinator(error.to_string()));
+        error
+    }
+
     pub(super) fn pruner(&self, id: ResourceId) -> Arc<Pruner> {
         unpoisoned(self.pruners.lock()).entry(id).or_default().clone()
     }
@@ -162,6 +177,7 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
     let instance = InstanceId(random_id());
     let shared = Arc::new(SharedSessionState {
         instance,
+        addresses: (!config.is_tool).then(|| digest_of(&config.addresses)),
         core: Mutex::new(Session::new(config, instance, random_u64())),
         attachments: Mutex::default(),
         shared_branches: SharedBranchRegistry::new(
@@ -463,15 +479,26 @@ impl SessionDriver {
                 self.bind_new_databases();
                 self.notice_log.connected(cluster_id);
             }
-            SessionEffect::Attached { resource } => self.complete_attach(resource, &Ok(())),
+            SessionEffect::Attached { resource } => {
+                self.on_accepted(resource);
+                self.complete_attach(resource, &Ok(()));
+            }
             SessionEffect::AttachmentRejected { resource, rejection } => {
                 let database = self.shared.database(resource);
                 tracing::warn!(%database, %rejection, "the coordinator rejected the database for now");
+                if let Rejection::Denied { text } = &rejection {
+                    let reject = |standing: &mut _| *standing = Standing::Rejected(text.clone());
+                    self.shared.attachments().update_standing(resource, reject);
+                }
                 self.complete_attach(resource, &Err(rejection));
             }
             SessionEffect::Notice(notice) => {
                 if let SessionNotice::Outage(_) = notice {
                     self.shared.outage_began.notify_waiters();
+                } else if let SessionNotice::ForeignCoordinator { expected, found, .. } = notice {
+                    for id in self.shared.resource_ids() {
+                        self.shared.on_foreign_coordinator(id, found, expected);
+                    }
                 }
                 self.notice_log.log(notice, |id| self.shared.database(id));
             }
@@ -522,12 +549,7 @@ impl SessionDriver {
                 while let Err(error) = store.identity_bound_to(Some(cluster_id)).await {
                     if let ResourceError::ForeignClusterId { expected, found } = error {
                         // `attach` has already returned, so the error can only be logged.
-                        let database = resource;
-                        let error = AttachError::ForeignClusterId {
-                            database,
-                            expected,
-                            found,
-                        };
+                        let error = shared.on_foreign_coordinator(resource.id, expected, found);
                         tracing::error!(%error, "an attached database cannot take part in transactions");
                         return;
                     }
@@ -545,6 +567,23 @@ impl SessionDriver {
                 }
             });
         }
+    }
+
+    /// Opens the database's gate, and lets the next process with these addresses act at once (T33).
+    fn on_accepted(&self, resource: ResourceId) {
+        let accept = |standing: &mut _| *standing = Standing::Accepted;
+        self.shared.attachments().update_standing(resource, accept);
+        let Some(addresses) = self.shared.addresses else {
+            return;
+        };
+        let database = self.shared.database(resource);
+        self.spawn_store_call(resource, move |store| async move {
+            if let Err(error) = store.recorded_addresses(Some(addresses)).await {
+                tracing::warn!(%database, %error, "cannot record the coordinator's addresses in the database; after the next \
+                     start, its messages wait until the coordinator responds");
+            }
+            None
+        });
     }
 
     fn complete_attach(&mut self, resource: ResourceId, result: &Result<(), Rejection>) {

@@ -291,14 +291,21 @@ impl SessionHandle {
         let is_deferred = options.waits_for_leader && self.cluster_id().is_none();
         let mut restore_count = 0;
         if let Some(found) = identity.cluster_id {
+            let gate = store.shared_gate();
+            if let Some(configured) = self.shared.addresses {
+                let recorded = store.recorded_addresses(None).await?;
+                gate.update(|standing| standing.on_attaching(recorded, configured));
+            }
             if !is_deferred {
                 let expected = self.shared.core().bind(found);
                 if expected != found {
-                    return Err(AttachError::ForeignClusterId {
+                    let error = AttachError::ForeignClusterId {
                         database,
                         expected,
                         found,
-                    });
+                    };
+                    gate.update(|standing| standing.on_foreign_coordinator(error.to_string()));
+                    return Err(error);
                 }
                 restore_count = self.shared.core().restore_count();
             }

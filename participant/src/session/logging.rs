@@ -66,8 +66,9 @@ fn write(notice: &SessionNotice, database: impl Fn(ResourceId) -> Database) {
             found,
         } => {
             tracing::error!(%address, "this replica belongs to coordinator {found}, but this process's databases belong to \
-                 {expected}, so they cannot run transactions; check the addresses. To move the \
-                 databases to this coordinator, stop the service and run `synod database rebind DATABASE --from \
+                 {expected}, so they run no transactions, messages or cancels; check the addresses. If they are copies, stop the \
+                 service and run `synod database identify DATABASE --as copy --force --author NAME --reason TEXT`. To move \
+                 the originals to this coordinator instead, run `synod database rebind DATABASE --from \
                  {expected} --to {found} --author NAME --reason TEXT` for each, where DATABASE is its \
                  redb file or URL");
         }

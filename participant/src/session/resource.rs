@@ -2,7 +2,8 @@
 
 use crate::error::text::error_message;
 use crate::resource::{
-    FinishResult, InDoubtBranch, ResourceError, ResourceIdentity, ResourceManager, Watermark,
+    AddressDigest, FinishResult, Gate, InDoubtBranch, ResourceError, ResourceIdentity, ResourceManager,
+    Watermark,
 };
 use crate::task_lease::{SHORT_TTL, TaskLease};
 use futures::future::BoxFuture;
@@ -41,6 +42,15 @@ pub(crate) trait ErasedResource: Send + Sync + 'static {
 
     /// Returns the database's display name.
     fn database_name(&self) -> DatabaseName;
+
+    /// See [`ResourceManager::gate`].
+    fn shared_gate(&self) -> Gate;
+
+    /// See [`ResourceManager::exchange_addresses`].
+    fn recorded_addresses(
+        &self,
+        accepted: Option<AddressDigest>,
+    ) -> BoxFuture<'_, Result<Option<AddressDigest>, ResourceError>>;
 }
 
 impl<R: ResourceManager> ErasedResource for R {
@@ -87,5 +97,16 @@ impl<R: ResourceManager> ErasedResource for R {
 
     fn database_name(&self) -> DatabaseName {
         DatabaseName::new(&self.name())
+    }
+
+    fn shared_gate(&self) -> Gate {
+        self.gate()
+    }
+
+    fn recorded_addresses(
+        &self,
+        accepted: Option<AddressDigest>,
+    ) -> BoxFuture<'_, Result<Option<AddressDigest>, ResourceError>> {
+        Box::pin(self.exchange_addresses(accepted))
     }
 }

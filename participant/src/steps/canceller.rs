@@ -66,8 +66,9 @@ impl<S: StepStore> Canceller<S> {
         let lease = self
             .database
             .task_lease(&format!("cancel {}", self.topic), SHORT_TTL);
-        let mut is_failing = false;
+        let (gate, mut is_failing) = (self.database.gate(), false);
         loop {
+            gate.wait_until_open().await;
             // Each process cancels its own steps at once. One of them watches the deadlines of all.
             if self.released().is_empty() && self.is_watched_by_another(&lease).await {
                 _ = timeout(STANDBY_INTERVAL, self.on_release.notified()).await;

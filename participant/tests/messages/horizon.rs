@@ -77,10 +77,11 @@ async fn t13_old_events_are_retained_from_the_time_of_their_application() {
 async fn t13_restored_sender_resumes_and_repeats_no_effect() {
     let directory = tempfile::tempdir().unwrap();
     let billing = Receiver::open(&memory(), short_retention).await;
-    let backup = directory.path().join("backup");
-    let orders = Sender::open(&options().open(&backup).unwrap(), &[billing.consumer()]).await;
+    let [original, backup] = ["original", "backup"].map(|name| directory.path().join(name));
+    let orders = Sender::open(&options().open(&original).unwrap(), &[billing.consumer()]).await;
     orders.publish("a", "old").await;
     orders.store.close().await.unwrap();
+    std::fs::rename(&original, &backup).unwrap();
     let restore_and_publish = async |body: &str| {
         let path = directory.path().join(body);
         std::fs::copy(&backup, &path).unwrap();

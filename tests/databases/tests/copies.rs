@@ -3,15 +3,19 @@
 use std::time::Duration;
 
 use synod::outbox::OutboxStore;
-use synod::outbox::{Message, Queue};
+use synod::outbox::{Consumer, Message, Outbox, Queue, sink_fn};
 use synod::resource::{BranchContext, ResourceManager};
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod::stores::redb::RedbDatabase;
 use synod::{MessageId, Participant};
 use synod_conformance::PrivateServer;
+use synod_processes::{STEP_TIMEOUT, eventually};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use crate::database_cli::{database, sql};
+use crate::messages::coordinator;
 use crate::{CLUSTER_ID, branch};
 
 /// Returns the participant of a new process. No coordinator takes part in detecting a copy.
@@ -68,6 +72,12 @@ async fn check_copy<S: OutboxStore>(original: &S, location: &str, open: impl Asy
     let first = participant.attach(original.clone()).await.unwrap();
     assert_rejected(&participant, open().await, "--as copy").await;
     assert_rejected(&process(), open().await, "--as copy").await;
+    let error = Outbox::builder(&open().await)
+        .open()
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("--as copy"), "{error}");
     identify(location, &["copy"], 0).await;
     let copy = participant.attach(open().await).await.unwrap();
     assert_ne!(copy.id(), first.id());
@@ -200,4 +210,88 @@ async fn t11_mysql_copy_on_another_server_is_rejected_only_beside_its_original()
     identify(&copy, &["copy"], 1).await;
     identify(&copy, &["copy", "--force"], 0).await;
     participant.attach(open(&copy).await).await.unwrap();
+}
+
+/// Publishes a message, and returns whether a process with these addresses delivers it within `limit`.
+async fn delivers(database: impl OutboxStore, addresses: &str, limit: Duration) -> bool {
+    let (sender, mut received) = mpsc::unbounded_channel();
+    let sink = sink_fn(move |_| {
+        _ = sender.send(());
+        async { Ok(()) }
+    });
+    let builder = Participant::builder().coordinators(addresses.split(','));
+    let participant = builder.connect_lazy().unwrap();
+    // This fails if another coordinator has responded already, and the application may ignore that.
+    _ = participant.attach(database.clone()).await;
+    let outbox = Outbox::builder(&database).consumer(Consumer::new("billing", sink).topic("sold"));
+    let outbox = outbox.open().await.unwrap();
+    let context = BranchContext {
+        cluster_id: database.identity(None).await.unwrap().cluster_id.unwrap(),
+        ..branch(Duration::from_secs(240))
+    };
+    let mut tx = database.begin(&context).await.unwrap();
+    outbox.publish(&mut tx, Message::new("sold", "")).await.unwrap();
+    database.prepare(&context, tx).await.unwrap();
+    database.commit(&context.branch).await.unwrap();
+    timeout(limit, received.recv()).await.is_ok()
+}
+
+/// Nothing tells a clone of a whole server from its original, so one database stands for both.
+async fn check_clone<S: OutboxStore>(open: impl AsyncFn() -> S) {
+    let (_directory, mut production, participant) = coordinator("production").await;
+    let (_other_directory, staging, _) = coordinator("staging").await;
+    let original = participant.attach(open().await).await.unwrap();
+    eventually("the addresses are recorded", async || {
+        original.exchange_addresses(None).await.unwrap()
+    })
+    .await;
+    participant.shutdown().await;
+    for replica in 1..=3 {
+        production.kill(replica).await;
+    }
+
+    let reordered = Vec::from_iter([3, 1, 2].map(|replica| production.address(replica))).join(",");
+    for (addresses, is_original) in [
+        (&*staging.addresses(), false),
+        ("127.0.0.1:9", false),
+        (&*reordered, true),
+    ] {
+        let limit = if is_original {
+            STEP_TIMEOUT
+        } else {
+            Duration::from_secs(2)
+        };
+        assert_eq!(
+            delivers(open().await, addresses, limit).await,
+            is_original,
+            "{addresses}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t33_clone_on_postgres_delivers_nothing_and_the_original_needs_no_coordinator() {
+    let url = crate::postgres::SERVER.create_database("gated").unwrap();
+    check_clone(async || PostgresDatabase::open(&url).await.unwrap()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t33_clone_on_mysql_delivers_nothing_and_the_original_needs_no_coordinator() {
+    let url = crate::mysql::SERVER.create_database("gated").unwrap();
+    check_clone(async || MySqlDatabase::open(&url).await.unwrap()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t33_clone_of_a_file_delivers_nothing_and_the_original_needs_no_coordinator() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("orders.redb");
+    let previous = tokio::sync::Mutex::new(None::<RedbDatabase>);
+    check_clone(async || {
+        let mut previous = previous.lock().await;
+        if let Some(store) = previous.take() {
+            store.close().await.unwrap();
+        }
+        previous.insert(RedbDatabase::open(&file).unwrap()).clone()
+    })
+    .await;
 }

@@ -71,7 +71,9 @@ impl Relay {
 
     fn write(&self, name: &str, contents: &str) {
         let new = self.directory.path().join("new");
-        fs::write(&new, format!("{contents}\n")).unwrap();
+        // As Windows saves a file. libpq's password file is not Synod's to read.
+        let mark = if name == "pgpass" { "" } else { "\u{feff}" };
+        fs::write(&new, format!("{mark}{contents}\r\n")).unwrap();
         fs::set_permissions(&new, fs::Permissions::from_mode(0o600)).unwrap();
         fs::rename(new, self.directory.path().join(name)).unwrap();
     }
@@ -115,6 +117,22 @@ async fn start_postgres() -> PrivateServer {
     )
     .await;
     server
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "harness"]
+async fn t25_agent_is_not_ready_while_it_cannot_see_a_new_synchronous_standby() {
+    let server = start_postgres().await;
+    let relay = Relay::start(
+        &format!("postgres://shop:hunter1@{}/orders", server.address()),
+        "",
+    )
+    .await;
+    synod_sdk_tests::standby::set_names(&server, "*");
+    relay.wait_for_readiness(503).await;
+    relay.wait_for_log("GRANT pg_read_all_stats TO shop").await;
+    synod_sdk_tests::standby::set_names(&server, "");
+    relay.wait_for_readiness(200).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

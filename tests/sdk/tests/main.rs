@@ -3,6 +3,7 @@
 mod aged_tables;
 mod call_graphs;
 mod contention;
+mod copies;
 mod credentials;
 mod dev;
 mod durability;

@@ -373,9 +373,14 @@ async fn t11_database_of_another_cluster_fails_alone_although_it_opens_before_a_
 
     let configuration = entries(server.url(), 0..1, false) + &foreign;
     let tenants = Tenants::start_with(&configuration, |leader| leader.stall(|_| true)).await;
-    tenants.wait_for(2, 0, true).await;
-    tenants.leader.stall(|_| false);
-    tenants.wait_for(1, 1, true).await;
+    for reason in ["it could be a copy", "belongs to coordinator"] {
+        eventually(reason, async || {
+            tenants.agent.log_output().contains(reason).then_some(())
+        })
+        .await;
+        tenants.wait_for(1, 1, true).await;
+        tenants.leader.stall(|_| false);
+    }
     tenants.wait_for_registration("t0").await;
     tenants.commit(&server, "t0").await;
 }

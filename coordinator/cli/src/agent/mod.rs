@@ -199,7 +199,7 @@ fn readiness_check(
     move || match databases.borrow().is_ready() {
         _ if shutdown.is_cancelled() => Err("shutting down"),
         _ if !started.is_cancelled() => Err("starting: opening the databases"),
-        false => Err("cannot log in to the primary of a database; see the log"),
+        false => Err("a database cannot commit, or could be a copy; see the log"),
         true => Ok(()),
     }
 }

@@ -2,7 +2,9 @@
 //! results.
 
 use super::super::resource::ErasedResource;
-use crate::resource::{FinishResult, InDoubtBranch, ResourceError, ResourceIdentity, Watermark};
+use crate::resource::{
+    AddressDigest, FinishResult, Gate, InDoubtBranch, ResourceError, ResourceIdentity, Watermark,
+};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::collections::VecDeque;
@@ -328,6 +330,17 @@ impl FakeStore {
 }
 
 impl ErasedResource for FakeStore {
+    fn shared_gate(&self) -> Gate {
+        Gate::default()
+    }
+
+    fn recorded_addresses(
+        &self,
+        _accepted: Option<AddressDigest>,
+    ) -> BoxFuture<'_, Result<Option<AddressDigest>, ResourceError>> {
+        Box::pin(async { Ok(None) })
+    }
+
     fn listing_lease(&self) -> crate::resource::TaskLease {
         crate::resource::TaskLease::default()
     }

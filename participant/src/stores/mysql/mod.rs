@@ -220,9 +220,9 @@ use sqlx::{MySqlConnection, MySqlPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
-    Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, InDoubtBranch,
-    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, SnapshotPoint, TaskLease, WaitMonitor,
-    Watermark,
+    AddressDigest, Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, Gate,
+    InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, SnapshotPoint, TaskLease,
+    WaitMonitor, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, BranchName, SqlStore, SystemDatabase as _};
@@ -498,6 +498,17 @@ impl ResourceManager for MySqlDatabase {
 
     fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
         self.inner.sql_store.recorder().set_reporter(reporter);
+    }
+
+    fn gate(&self) -> Gate {
+        self.inner.sql_store.gate().clone()
+    }
+
+    async fn exchange_addresses(
+        &self,
+        accepted: Option<AddressDigest>,
+    ) -> Result<Option<AddressDigest>, ResourceError> {
+        sql::exchange_addresses(&*self.inner.sql_store, accepted).await
     }
 
     fn task_lease(&self, task: &str, ttl: Duration) -> TaskLease {

@@ -186,6 +186,7 @@ mod role;
 mod schema;
 #[cfg(feature = "agent")]
 mod scripts;
+mod sequences;
 mod standbys;
 mod steps;
 mod termination;
@@ -200,9 +201,9 @@ use sqlx::{PgConnection, PgPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
-    Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, InDoubtBranch,
-    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, SnapshotPoint, TaskLease, WaitMonitor,
-    Watermark,
+    AddressDigest, Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, Gate,
+    InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, SnapshotPoint, TaskLease,
+    WaitMonitor, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, SqlStore, SystemDatabase as _};
@@ -432,6 +433,17 @@ impl ResourceManager for PostgresDatabase {
 
     fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
         self.inner.sql_store.recorder().set_reporter(reporter);
+    }
+
+    fn gate(&self) -> Gate {
+        self.inner.sql_store.gate().clone()
+    }
+
+    async fn exchange_addresses(
+        &self,
+        accepted: Option<AddressDigest>,
+    ) -> Result<Option<AddressDigest>, ResourceError> {
+        sql::exchange_addresses(&*self.inner.sql_store, accepted).await
     }
 
     fn task_lease(&self, task: &str, ttl: Duration) -> TaskLease {

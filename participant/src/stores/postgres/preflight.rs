@@ -9,7 +9,7 @@ use super::messages::DIALECT;
 use super::role::{self, SHARE_A_ROLE};
 use super::standbys::{self, HAS_STANDBYS, Standbys};
 use super::transaction_sql::IS_SERVER_READ_ONLY;
-use super::{PostgresInner, PostgresOptions, catalog_privileges, schema};
+use super::{PostgresInner, PostgresOptions, catalog_privileges, schema, sequences};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
 use crate::stores::sql::{
@@ -55,6 +55,7 @@ pub(super) async fn open(
     }
     let tables = tables(&mut connection, options).await?;
     schema::open(&mut connection, &tables, &options.migrations(), options.mode).await?;
+    sequences::raise(&mut connection, &tables, options.mode).await?;
     let identity = tables.identity(&mut connection).await?;
     connection.recycle();
     Ok((tables, identity))
@@ -151,11 +152,12 @@ async fn check_server(
     if is_standby.integer() == 1 {
         return Err(Invalid("this server is a standby; connect to the primary".into()));
     }
-    data_loss.check(
-        is_synced.integer() != 0,
-        "`fsync` is off, so a crash could lose prepared branches and messages; run `ALTER SYSTEM \
-         SET fsync = on; SELECT pg_reload_conf();`",
-    )?;
+    if is_synced.integer() == 0 && data_loss != DataLossPolicy::Ignore {
+        let remedy = advise(connection, "fsync", "on").await?;
+        let problem =
+            format!("`fsync` is off, so a crash could lose prepared branches and messages; {remedy}");
+        data_loss.check(false, &problem)?;
+    }
     if encoding.text() != "UTF8" {
         let encoding = encoding.text();
         return Err(Invalid(format!(
@@ -167,9 +169,9 @@ async fn check_server(
     let found = max_prepared.integer();
     if found < needed {
         let recommended = needed.max(RECOMMENDED_PREPARED_TRANSACTIONS);
+        let remedy = advise(connection, "max_prepared_transactions", &recommended.to_string()).await?;
         return Err(Invalid(format!(
-            "`max_prepared_transactions` is {found}, but this process needs at least {needed}; run \
-             `ALTER SYSTEM SET max_prepared_transactions = {recommended};` and restart the server (if \
+            "`max_prepared_transactions` is {found}, but this process needs at least {needed}; {remedy} (if \
              services share the server, add up their requirements); \
              see https://synod.example/blob/main/coordinator/docs/databases/postgresql.md#settings"
         )));
@@ -182,6 +184,21 @@ async fn check_server(
         access,
         has_standbys: has_standbys.integer() == 1,
         value: value.integer(),
+    })
+}
+
+/// Says how to change a setting. `ALTER SYSTEM` succeeds, but has no effect, for one that is on the server's command line.
+async fn advise(connection: &mut dyn SqlConnection, name: &str, value: &str) -> Result<String, sqlx::Error> {
+    let select = format!("SELECT source, context FROM pg_settings WHERE name = '{name}'");
+    let found = connection.run_script(select).await?.into_arrays().next();
+    let [source, context] = found.map(|row| row.map(SqlValue::into_text)).unwrap_or_default();
+    Ok(match (&*source, &*context) {
+        ("command line", _) => format!(
+            "it is set on the server's command line, so change it there to `{value}`, under Patroni with `patronictl \
+             edit-config`, and restart the server"
+        ),
+        (_, "postmaster") => format!("run `ALTER SYSTEM SET {name} = {value};` and restart the server"),
+        _ => format!("run `ALTER SYSTEM SET {name} = {value}; SELECT pg_reload_conf();`"),
     })
 }
 

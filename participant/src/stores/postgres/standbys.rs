@@ -32,6 +32,7 @@ const SLOW_STATEMENT: Duration = Duration::from_millis(50);
 pub(super) struct Standbys {
     /// Never cleared: a promoted server without standbys says nothing about the connections to its predecessor.
     have_been_configured: AtomicBool,
+    has_logged_privilege: AtomicBool,
 }
 
 impl Standbys {
@@ -51,6 +52,9 @@ impl Replication for Standbys {
         let began_at = Instant::now();
         while status.confirmed_count(target_lsn) < status.required_count {
             if let Some(problem) = status.missing_privilege {
+                if !self.has_logged_privilege.swap(true, Ordering::Relaxed) {
+                    tracing::error!("no transaction can commit: {problem}");
+                }
                 return Err(ReplicationError(problem));
             }
             if began_at.elapsed() > CONFIRM_TIMEOUT {
@@ -64,6 +68,11 @@ impl Replication for Standbys {
             status = ReplicationStatus::read(connection).await?;
         }
         Ok(())
+    }
+
+    #[cfg(feature = "agent")]
+    fn has_standbys(&self) -> bool {
+        self.have_been_configured.load(Ordering::Relaxed)
     }
 
     async fn confirm_after(

@@ -71,10 +71,10 @@ use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, UnixMillis};
 
 use crate::outbox::store::{DeliveryRecorder, Hints};
 use crate::resource::{
-    Blocker, BranchContext, BranchState, DeliveryReporter, FencingStore, FinishResult, InDoubtBranch,
-    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
+    AddressDigest, Blocker, BranchContext, BranchState, DeliveryReporter, FencingStore, FinishResult, Gate,
+    InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
 };
-use crate::stores::{RESTORE_COUNT_KEY, Rebind, check_cluster_id};
+use crate::stores::{ADDRESSES_KEY, RESTORE_COUNT_KEY, Rebind, check_cluster_id};
 use format::{AccessError, PreparedRow, byte_count};
 use outbox::leases::RelayLeases;
 use rows::RedbWriteBatch;
@@ -133,6 +133,7 @@ struct RedbInner {
     writer: RedbWriter,
     leases: Mutex<RelayLeases>,
     recorder: Arc<DeliveryRecorder>,
+    gate: Gate,
     hints: Arc<Hints>,
 }
 
@@ -212,6 +213,7 @@ impl RedbDatabase {
                 writer,
                 leases: Mutex::default(),
                 recorder: Arc::default(),
+                gate: Gate::default(),
                 hints: Arc::default(),
             }),
         })
@@ -471,6 +473,24 @@ impl ResourceManager for RedbDatabase {
 
     fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
         self.inner.recorder.set_reporter(reporter);
+    }
+
+    fn gate(&self) -> Gate {
+        self.inner.gate.clone()
+    }
+
+    async fn exchange_addresses(
+        &self,
+        accepted: Option<AddressDigest>,
+    ) -> Result<Option<AddressDigest>, ResourceError> {
+        let recorded = self.snapshot()?.get_u64(FENCE, ADDRESSES_KEY)?.map(AddressDigest);
+        if let Some(AddressDigest(digest)) = accepted.filter(|_| accepted != recorded) {
+            let mut tx = self.begin_local()?;
+            let value = Bytes::copy_from_slice(&digest.to_be_bytes());
+            tx.put_system_row(FENCE, ADDRESSES_KEY.as_bytes(), value).await?;
+            tx.commit().await?;
+        }
+        Ok(recorded)
     }
 
     fn name(&self) -> String {

@@ -26,7 +26,7 @@ use crate::outbox::store::{
     lock_name, source_of,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery, DueTime, Message, PublishError};
-use crate::resource::{ResourceError, ResourceManager};
+use crate::resource::{Gate, ResourceError, ResourceManager};
 
 impl Sealed for RedbDatabase {}
 
@@ -151,6 +151,14 @@ impl OutboxTables for RedbOutboxTables {
 
     fn recorder(&self) -> &Arc<DeliveryRecorder> {
         &self.0.inner.recorder
+    }
+
+    fn gate(&self) -> &Gate {
+        &self.0.inner.gate
+    }
+
+    async fn check_location(&self) -> Result<(), ResourceError> {
+        self.0.claim_path().await
     }
 
     async fn resource(&self) -> Result<ResourceId, ResourceError> {

@@ -16,7 +16,7 @@ use super::{
     SqlConnection, SqlValue, Statement, SystemTables, now, with_timeout,
 };
 use crate::outbox::store::{DeliveryRecorder, Hints, PollerSlot};
-use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
+use crate::resource::{BranchContext, Gate, ResourceError, ResourceIdentity};
 use crate::stores::check_cluster_id;
 use crate::task_lease::{TaskLease, TaskLeases};
 
@@ -134,7 +134,12 @@ pub(in crate::stores) trait SystemDatabase: Send + Sync {
 
     fn recorder(&self) -> &Arc<DeliveryRecorder>;
 
+    fn gate(&self) -> &Gate;
+
     fn resource(&self) -> ResourceId;
+
+    /// Fails if the database is known to be a copy.
+    async fn check_location(&self) -> Result<(), ResourceError>;
 
     async fn count_other_connections(&self) -> Result<usize, ResourceError>;
 
@@ -157,7 +162,7 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     pub(super) messaging_connections: Arc<ConnectionPool<C>>,
     server_check: Arc<ServerCheck<C>>,
     /// `None` if the server cannot tell what its replicas have.
-    replication: Option<Arc<dyn Replication>>,
+    pub(super) replication: Option<Arc<dyn Replication>>,
     dialect: &'static Dialect,
     identity: Mutex<ResourceIdentity>,
     /// The runtime that opened the database. An inbox may be built outside it.
@@ -169,6 +174,7 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     /// Unset in a tool, which must not leave its work to a service, and may have opened tables without leases.
     task_leases: OnceLock<Arc<TaskLeases>>,
     recorder: Arc<DeliveryRecorder>,
+    gate: Gate,
 }
 
 impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
@@ -210,6 +216,7 @@ where
             poller: PollerSlot::default(),
             hints: Arc::default(),
             recorder: Arc::default(),
+            gate: Gate::default(),
         })
     }
 
@@ -332,8 +339,16 @@ where
         &self.recorder
     }
 
+    fn gate(&self) -> &Gate {
+        &self.gate
+    }
+
     fn resource(&self) -> ResourceId {
         self.known_identity().resource
+    }
+
+    async fn check_location(&self) -> Result<(), ResourceError> {
+        self.location().await.map(drop)
     }
 
     async fn count_other_connections(&self) -> Result<usize, ResourceError> {

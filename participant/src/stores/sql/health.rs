@@ -25,7 +25,8 @@ const RECENT_WORK: Duration = Duration::from_secs(10);
 
 #[tonic::async_trait]
 pub(crate) trait HealthCheck: Send + Sync {
-    /// Returns the problem if the process cannot reach a suitable primary, or the server rejects its logins.
+    /// Returns the problem if the process cannot reach a suitable primary, could not confirm a commit there, or the server rejects
+    /// its logins.
     async fn run(&self) -> Result<(), String>;
 }
 
@@ -58,6 +59,7 @@ where
             Err(error) if is_overload(&error) && has_worked() => return Ok(()),
             checked => require_writes(checked)?,
         }
+        self.check_standbys().await?;
         let task = format!("log in as {}", pool.connector.user_name());
         let lease = self
             .store
@@ -92,6 +94,21 @@ where
         });
         let checked = timeout(SLOW_STEP_TIMEOUT, checking).await;
         checked.unwrap_or_else(|_| Err(timeout_error("the server did not respond in time")))
+    }
+
+    /// Fails unless the synchronous standbys, if there are any, are seen to keep up (T25).
+    async fn check_standbys(&self) -> Result<(), String> {
+        let Some(replication) = self.store.replication.as_ref().filter(|one| one.has_standbys()) else {
+            return Ok(());
+        };
+        // The previous check has just got a connection, so a failure here is overload.
+        let Ok(mut connection) = self.store.connections.acquire_reserved().await else {
+            return Ok(());
+        };
+        let confirmed = replication.confirm(&mut connection).await;
+        confirmed.map_err(|error| error.to_string())?;
+        connection.recycle();
+        Ok(())
     }
 
     async fn check_login(&self) -> Result<ServerAccess, sqlx::Error> {

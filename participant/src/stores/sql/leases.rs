@@ -20,6 +20,9 @@ use crate::outbox::store::{MemberChange, Queue, QueueOwnership};
 use crate::resource::ResourceError;
 use crate::task_lease::{LeaseChange, LeaseTable, StoredLease, StoredLeases};
 
+/// No relay takes a queue or a share of it for this long. A later expiry was written before the database's clock was set back.
+const MAX_QUEUE_LEASE: Duration = Duration::from_secs(10);
+
 /// Runs the scripts of [`SqlLeases`].
 #[tonic::async_trait]
 trait LeaseConnection: Send + Sync {
@@ -143,11 +146,14 @@ impl SqlLeases {
             ] = row;
             let ownership = queues.entry(decode_queue(consumer, topic)).or_default();
             let left = Duration::from_millis(left_ms.integer().cast_signed().try_into().unwrap_or(0));
+            let is_clock_set_back = left > MAX_QUEUE_LEASE;
+            let left = if is_clock_set_back { Duration::ZERO } else { left };
             let (relay, is_yielding) = (relay.into_text(), is_yielding.integer() == 1);
             if is_member.integer() == 0 {
                 ownership.is_subscribed = true;
                 (ownership.holder, ownership.is_offered) = (relay, is_yielding);
                 ownership.lease_left = left;
+                ownership.is_clock_set_back = is_clock_set_back;
             } else if left.is_zero() {
                 ownership.expired_members.push(relay);
             } else {
@@ -183,14 +189,16 @@ impl SqlLeases {
         let update = statement!(
             format!(
                 "UPDATE ? SET is_failing = {is_failing}, relay = ?, lease_until = ? \
-                 WHERE ? AND (relay = ? OR lease_until IS NULL OR lease_until <= ? OR (is_failing AND NOT {is_failing}))"
+                 WHERE ? AND (relay = ? OR lease_until IS NULL OR lease_until NOT BETWEEN ? AND ? \
+                 OR relay = '' OR (is_failing AND NOT {is_failing}))"
             ),
             self.subscription_table(),
             self.name(relay),
             self.after(ttl),
             self.is_any_queue(queues),
             self.name(relay),
-            self.dialect.messages.now()
+            self.dialect.messages.now(),
+            self.after(MAX_QUEUE_LEASE.max(2 * ttl))
         );
         let select = statement!(
             "SELECT consumer, topic FROM synod_outbox_subscription WHERE relay = ?",
@@ -203,7 +211,9 @@ impl SqlLeases {
 
     /// See [`OutboxTables::resign`](crate::outbox::store::OutboxTables::resign).
     pub(super) async fn resign(&self, relay: &str, queues: &[Queue]) -> Result<(), ResourceError> {
-        let mut changes = vec![self.update_held(relay, queues, statement!("relay = '', lease_until = NULL"))];
+        // The time shows the next relay whether the clock has been set back since.
+        let end = statement!("relay = '', lease_until = ?", self.dialect.messages.now());
+        let mut changes = vec![self.update_held(relay, queues, end)];
         changes.extend(queues.iter().map(|queue| self.remove_member(queue, relay)));
         self.run(changes, None).await.map(drop)
     }

@@ -25,7 +25,7 @@ use crate::outbox::store::{
     QueuedMessage, ReadRequest, RelayResults, RowId, STEPS_CONSUMER, Side, StoredMessage,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery};
-use crate::resource::{ResourceError, TaskLease};
+use crate::resource::{Gate, ResourceError, TaskLease};
 
 /// Maximum number of rows that one statement names. MySQL allows 65,535 parameters.
 pub(super) const MAX_STATEMENT_ROWS: usize = 1024;
@@ -139,6 +139,14 @@ impl OutboxTables for SqlOutboxTables {
         self.database.recorder()
     }
 
+    fn gate(&self) -> &Gate {
+        self.database.gate()
+    }
+
+    async fn check_location(&self) -> Result<(), ResourceError> {
+        self.database.check_location().await
+    }
+
     async fn resource(&self) -> Result<ResourceId, ResourceError> {
         Ok(self.database.resource())
     }
@@ -195,6 +203,11 @@ impl OutboxTables for SqlOutboxTables {
 
     async fn transfer(&self, relay: &str, queues: &[Queue], successor: &str) -> Result<(), ResourceError> {
         self.database.leases().transfer(relay, queues, successor).await
+    }
+
+    async fn advance_retries(&self, queue: &Queue, max_delay: Duration) -> Result<(), ResourceError> {
+        let rows = self.polls.waiting_rows(queue, DeadLetterPolicy::HoldKey);
+        rows.activate_retries_beyond(max_delay).await
     }
 
     fn task_lease(&self, task: &str, ttl: Duration) -> TaskLease {

@@ -17,6 +17,10 @@ pub(in crate::stores) trait Replication: Send + Sync {
     )]
     async fn confirm(&self, connection: &mut dyn SqlConnection) -> Result<(), ReplicationError>;
 
+    /// Returns whether the server has been seen to have synchronous standbys.
+    #[cfg(feature = "agent")]
+    fn has_standbys(&self) -> bool;
+
     /// Like [`confirm`](Self::confirm) after a statement that took this long, but usually needs no round trip on a server
     /// without synchronous standbys.
     async fn confirm_after(

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use super::outbox::MAX_STATEMENT_ROWS;
 use super::outbox_rows::{decode_queue, decode_row_id, in_queue, is_one_of};
-use super::statement::unindexed;
+use super::statement::{duration_value, unindexed};
 use super::{MessageSql, QueryResult, Statement, SystemDatabase, statement};
 use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::{Queue, RowId};
@@ -84,6 +84,28 @@ impl WaitingRows<'_> {
         // A reservation may have been renewed meanwhile.
         let is_due = statement!("retry_at <= ?", self.sql().now());
         self.update(&due, "retry_at = NULL", is_due).await
+    }
+
+    /// Activates all retries that are more than `max_delay` away.
+    pub(super) async fn activate_retries_beyond(&self, max_delay: Duration) -> Result<(), ResourceError> {
+        let limit = self.sql().after(duration_value(Some(max_delay)).into());
+        let is_beyond = statement!("retry_at > ?", limit);
+        loop {
+            let select = statement!(
+                format!(
+                    "SELECT sequence, id FROM ? WHERE ? AND is_dead = FALSE AND is_held = FALSE AND ? \
+                     AND deliver_at IS NULL LIMIT {MAX_STATEMENT_ROWS}"
+                ),
+                self.outbox("by_order"),
+                in_queue(self.queue),
+                is_beyond.clone()
+            );
+            let rows = self.select_rows(select).await?;
+            self.update(&rows, "retry_at = NULL", is_beyond.clone()).await?;
+            if rows.len() < MAX_STATEMENT_ROWS {
+                return Ok(());
+            }
+        }
     }
 
     /// Holds and releases rows, if that is due. Returns whether it has released any.

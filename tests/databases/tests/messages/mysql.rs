@@ -1,6 +1,9 @@
 //! The types and SQL with which the message tests run against MySQL and MariaDB.
 
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "clocks.rs"]
+mod clocks;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "delivery.rs"]
 mod delivery;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]

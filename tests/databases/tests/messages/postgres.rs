@@ -1,6 +1,9 @@
 //! The types and SQL with which the message tests run against PostgreSQL.
 
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "clocks.rs"]
+mod clocks;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "delivery.rs"]
 mod delivery;
 #[path = "failover.rs"]
@@ -19,6 +22,8 @@ mod other_roles;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "publishing.rs"]
 mod publishing;
+#[path = "sequences.rs"]
+mod sequences;
 #[path = "topic_lock.rs"]
 mod topic_lock;
 

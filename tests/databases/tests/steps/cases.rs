@@ -294,6 +294,26 @@ async fn b22_try_of_a_killed_process_is_cancelled_at_the_deadline_by_another() {
     assert_eq!(effects, "try other, cancel other, cancel interrupted");
 }
 
+/// A clone of the whole server looks like its original, so one database stands for both.
+#[tokio::test]
+async fn t33_clone_with_other_coordinator_addresses_cancels_no_step() {
+    let shop = Shop::new(&SERVER, "cloned").await;
+    let child = ChildInstance::start(&shop.coordinator, &shop.url).await;
+    child
+        .kill_during_try(&begin(&shop.coordinator.participant().await))
+        .await;
+
+    let store = Store::open(&shop.url).await.unwrap();
+    let clone = shop.coordinator.late_stranger().attach(store).await.unwrap();
+    let _steps = shop.provider.open(&clone).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(shop.provider.effects(), "");
+
+    let original = shop.instance().await;
+    original.pass_deadlines();
+    assert_eq!(shop.provider.idle(&original.database).await, "cancel interrupted");
+}
+
 /// T13: the coordinator reports the same for a commit that was delivered, an abort, and a transaction that it never saw.
 #[tokio::test]
 async fn t13_service_that_is_down_until_outcomes_are_forgotten_finishes_its_steps() {

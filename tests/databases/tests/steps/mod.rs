@@ -164,6 +164,14 @@ impl Coordinator {
         self.participant_with(self.clock.clone()).await
     }
 
+    /// Returns a participant whose own coordinator is down, and for which every transaction's deadline has passed.
+    pub(crate) fn late_stranger(&self) -> Participant {
+        let clock = self.clock.clone();
+        let clock = WallClock::new(move || clock.now().plus(DEADLINE.as_millis().try_into().unwrap()));
+        let builder = Participant::builder().coordinators(["127.0.0.1:9"]);
+        builder.clock(clock).connect_lazy().unwrap()
+    }
+
     async fn participant_with(&self, clock: WallClock) -> Participant {
         let builder = Participant::builder().coordinators([&self.address]);
         builder.clock(clock).connect().await.unwrap()
