@@ -48,14 +48,12 @@ fn every_error_code_is_documented() {
             errors.push(format!("{name} has {variants:?}, not {documented:?}"));
         }
     }
-    let source = read("participant/src/error/sql.rs");
-    let lists = source.split("\nconst TRANSIENT_").skip(1);
-    let lists = lists.filter_map(|list| list.split_once("= [")?.1.split_once(']'));
-    let codes = lists.flat_map(|(list, _)| list.split(','));
-    let codes: Vec<&str> = codes.map(|code| code.trim().trim_matches('"')).collect();
+    let source = read("participant/src/error/codes.rs");
+    let literals = source.split('"').skip(1).step_by(2);
+    let codes: Vec<&str> = literals.collect();
     assert!(codes.len() > 25, "parsed only {codes:?}");
     for code in codes {
-        if !code.is_empty() && !section(&page, "Databases").contains(&format!("`{code}`")) {
+        if !section(&page, "Databases").contains(&format!("`{code}`")) {
             errors.push(format!("the retryable code {code} is not documented"));
         }
     }
