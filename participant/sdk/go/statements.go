@@ -41,7 +41,7 @@ var (
 )
 
 // mayWrite returns false only if SQL certainly changes no rows. A query that calls an unknown function may write, and so
-// may a batch, whose text is empty.
+// may a COPY, whose text is empty.
 func mayWrite(query string) bool {
 	// The second test spares a bulk insert the scan of its values.
 	if query == "" || writingStart.MatchString(query) {

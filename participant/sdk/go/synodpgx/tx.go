@@ -3,6 +3,7 @@ package synodpgx
 import (
 	"context"
 	"database/sql"
+	"strings"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -62,7 +63,11 @@ func (tx *enlistedTx) QueryRow(ctx context.Context, query string, args ...any) (
 }
 
 func (tx *enlistedTx) SendBatch(ctx context.Context, batch *pgx.Batch) (results pgx.BatchResults) {
-	err := tx.run(ctx, "", func(ctx context.Context) error {
+	queries := make([]string, batch.Len())
+	for index, queued := range batch.QueuedQueries {
+		queries[index] = queued.SQL
+	}
+	err := tx.run(ctx, strings.Join(queries, "\n;"), func(ctx context.Context) error {
 		results = tx.branch.conn.SendBatch(ctx, batch)
 		return nil
 	})

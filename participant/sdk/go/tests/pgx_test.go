@@ -56,6 +56,18 @@ func TestPgxRejectsUnenlistedStatementsWithoutWaiting(t *testing.T) {
 	f.expectRows()
 }
 
+func TestPgxSavepointIsFoundInABatch(t *testing.T) {
+	f, pool := newPgxFixture(t)
+	f.expectError(f.run(func(ctx context.Context) error {
+		tx, batch := internal.Must(synodpgx.Enlist(ctx, pool)), &pgx.Batch{}
+		batch.Queue("SAVEPOINT a -- before the order")
+		batch.Queue(insertSQL("order"))
+		f.expectSuccess(tx.SendBatch(ctx, batch).Close())
+		internal.Must(f.registerIdleStep()(ctx, ""))
+		return errorOf(tx.Exec(ctx, "ROLLBACK TO SAVEPOINT a"))
+	}), synod.ErrAborted, "savepoint")
+}
+
 func TestPgxUnsupportedPoolIsNamed(t *testing.T) {
 	f, pool := newPgxFixture(t)
 	copied := internal.Must(pgxpool.NewWithConfig(t.Context(), pool.Config()))
