@@ -1,4 +1,5 @@
-//! Keeps the work of a transaction or a handler from using a database's pool, where it would commit on its own (T30).
+//! Keeps the work of a transaction or a handler from using a database's pool, or beginning a second transaction. Either would
+//! commit on its own (T30).
 //!
 //! Such work is *confined*: while it is polled, a task-local variable says so. sqlx discards the error of a pool's hook, and
 //! tries another connection. So the hook notes the violation and never returns, and the work is then cancelled.
@@ -13,12 +14,8 @@ tokio::task_local! {
 }
 
 struct Confinement {
-    #[cfg_attr(
-        not(feature = "axum"),
-        expect(dead_code, reason = "only its responses depend on this")
-    )]
     kind: WorkKind,
-    has_used_pool: Cell<bool>,
+    escape: Cell<Option<EscapeError>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,16 +26,23 @@ pub(crate) enum WorkKind {
     Handler,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the work used the database's pool, where a statement commits on its own; use the connection from `txn.begin` or the \
-     handler's `tx`, or wrap intended side work in `synod::outside`; \
-     see https://synod.example/blob/main/coordinator/docs/develop/rust/mistakes.md#writing-through-the-pool"
-)]
-pub(crate) struct PoolUseError;
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(crate) enum EscapeError {
+    #[error(
+        "the work used the database's pool, where a statement commits on its own; use the connection from `txn.begin` or the \
+         handler's `tx`, or wrap intended side work in `synod::outside`; \
+         see https://synod.example/blob/main/coordinator/docs/develop/rust/mistakes.md#writing-through-the-pool"
+    )]
+    Pool,
+    #[error(
+        "the work began a second transaction, which would commit on its own, and again in each retry; pass the first one's \
+         `&TransactionHandle` on, or wrap an independent transaction in `synod::outside`"
+    )]
+    NestedTransaction,
+}
 
-/// Runs side work that is not part of the surrounding transaction or handler, and may therefore use a database's pool. Its
-/// statements commit at once, and remain after an abort. A retry repeats them.
+/// Runs side work that is not part of the surrounding transaction or handler, and may therefore use a database's pool or begin
+/// another transaction. Its statements commit at once, and remain after an abort. A retry repeats them.
 ///
 /// The work has a connection of its own. So it does not see the transaction's writes, and must not touch a row that the
 /// transaction has locked. The try of a [step](crate::steps), after-commit hooks and spawned tasks are outside already.
@@ -56,22 +60,22 @@ pub fn outside<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
     CONFINEMENT.scope(None, work)
 }
 
-/// Runs the work, and cancels it before it gets a connection from a database's pool.
+/// Runs the work, and cancels it before it gets a connection from a database's pool, or commits a second transaction.
 pub(crate) fn confine<T>(
     kind: WorkKind,
     work: impl Future<Output = T>,
-) -> impl Future<Output = Result<T, PoolUseError>> {
+) -> impl Future<Output = Result<T, EscapeError>> {
     let confinement = Confinement {
         kind,
-        has_used_pool: Cell::new(false),
+        escape: Cell::new(None),
     };
     // Each async function around it would hold another copy of a future that can be large.
     let mut work = Box::pin(work);
     let watched = poll_fn(move |cx| {
         let polled = work.as_mut().poll(cx);
-        match with_current(|current| current.has_used_pool.get()) {
-            Some(true) => Poll::Ready(Err(PoolUseError)),
-            _ => polled.map(Ok),
+        match with_current(|current| current.escape.get()).flatten() {
+            Some(escape) => Poll::Ready(Err(escape)),
+            None => polled.map(Ok),
         }
     });
     CONFINEMENT.scope(Some(confinement), watched)
@@ -91,7 +95,22 @@ pub(crate) fn is_confined() -> bool {
 /// Returns at once, unless the caller is confined. A pool's hooks await this before it hands out a connection.
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 pub(crate) async fn guard_pool() {
-    if with_current(|current| current.has_used_pool.set(true)).is_some() {
+    with_current(|current| current.escape.set(Some(EscapeError::Pool)));
+    stop_if_escaping().await;
+}
+
+/// Notes that the caller begins a transaction. A handler may do that, since it is not part of one.
+pub(crate) fn on_begin() {
+    with_current(|current| {
+        if current.kind != WorkKind::Handler {
+            current.escape.set(Some(EscapeError::NestedTransaction));
+        }
+    });
+}
+
+/// Never returns if the caller is about to be cancelled. That happens only when it next yields.
+pub(crate) async fn stop_if_escaping() {
+    if with_current(|current| current.escape.get()).flatten().is_some() {
         std::future::pending::<()>().await;
     }
 }

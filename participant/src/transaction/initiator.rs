@@ -20,6 +20,7 @@ use tracing::Instrument as _;
 use super::outcome::{OutcomeCell, TransactionOutcome};
 use super::prepare::PrepareBatch;
 use super::{Error, Scope, TransactionHandle};
+use crate::confinement;
 use crate::error::text::impl_debug_as_display;
 use crate::error::{AbortError, BoxError, CompletionError, ErrorClass};
 use crate::locks::{Lock, LockError};
@@ -132,6 +133,7 @@ impl Participant {
         options: TransactionOptions,
         outcome: OutcomeCell,
     ) -> Transaction {
+        confinement::on_begin();
         let now = self.now();
         let gtid = self.session().new_gtid(now);
         let deadline_ms = u64::try_from(options.deadline.as_millis())
@@ -298,6 +300,7 @@ impl Transaction {
 
     /// Commits without waiting for any database. Must be called at most once.
     pub(super) async fn decide(&self) -> Result<Committed, Error> {
+        confinement::stop_if_escaping().await;
         let (scope, batch) = (self.scope().clone(), self.scope().close());
         scope
             .outcome

@@ -191,6 +191,9 @@ impl PostgresOptions {
     /// connect options; these do not count against the pool's limit and run [`after_connect`](Self::after_connect)
     /// instead of the pool's hook.
     ///
+    /// sqlx cannot add a hook to an existing pool, so a statement on your own handle of it is not rejected inside a transaction,
+    /// and commits on its own. Prefer [`open`](Self::open), and give the database's `pool()` to the rest of the application.
+    ///
     /// # Errors
     /// Same as [`open`](Self::open).
     pub async fn open_pool(self, pool: &PgPool) -> Result<PostgresDatabase, ResourceError> {

@@ -39,6 +39,38 @@ async fn t30_write_on_the_pool_fails_once_even_if_its_error_is_ignored() -> Resu
 }
 
 #[tokio::test]
+async fn t30_transaction_inside_another_commits_only_in_outside() -> Result<(), BoxError> {
+    let shop = Shop::start().await?;
+    let reserve = async |name: &str| {
+        let reserving = shop.synod.transaction(async |txn| {
+            let mut tx = txn.begin(&shop.stock).await?;
+            sqlx::query(INSERT).bind(name).execute(&mut *tx).await?;
+            tx.end();
+            Ok::<_, BoxError>(())
+        });
+        reserving.await
+    };
+    let nested = shop.synod.transaction(async |_| reserve("nested").await).await;
+    let begun = shop
+        .synod
+        .transaction(async |_| shop.synod.begin().commit().await.map(drop));
+    for error in [
+        nested.unwrap_err().to_string(),
+        begun.await.unwrap_err().to_string(),
+    ] {
+        assert!(
+            error.contains("a second transaction") && error.contains(REMEDY),
+            "{error}"
+        );
+    }
+    shop.synod
+        .transaction(async |_| synod::outside(reserve("independent")).await)
+        .await?;
+    assert_eq!(effects(&shop.stock).await, ["independent"]);
+    Ok(())
+}
+
+#[tokio::test]
 async fn t30_other_work_on_the_same_task_keeps_the_pool() -> Result<(), BoxError> {
     let shop = Shop::start().await?;
     let is_written = tokio::sync::Notify::new();
