@@ -1,21 +1,26 @@
-"""The wrong and the right code of the page "Common mistakes", and the excerpts of the pages on steps and messages."""
+"""The wrong and the right code of the page "Common mistakes", and the excerpts of the other pages."""
 
 import asyncio
 import contextlib
 import queue
 import threading
 import uuid
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from unittest import mock
 
+import fastapi
 import flask
 import httpx
 import pytest
 from psycopg_pool import ConnectionPool
+from pydantic import BaseModel
 from sqlalchemy import text
 from sqlalchemy.orm import Session
-from support import DEBIT, OPEN_ACCOUNT, UNENLISTED, WITHHOLD, Abort, conflict, wait_until, wsgi_client
+from support import DEBIT, OPEN_ACCOUNT, UNENLISTED, WITHHOLD, Abort, conflict, serve, wait_until, wsgi_client
 
+import synod.fastapi
 import synod.flask
 import synod.httpx
 import synod.sqlalchemy
@@ -389,3 +394,26 @@ def test_many_messages_are_published_and_consumed_at_once(client, pool, balances
             publish_many(conn, messages)
         wait_until(lambda: len(balances()) >= 4)
     assert balances() == [100, 10, 20, 30]
+
+
+def test_dependency_emails_only_a_committed_order(client):
+    mailer = mock.MagicMock()
+    connection = mailer.connection.return_value
+
+    class Order(BaseModel):
+        id: int
+
+    def confirm_by_email(order: Order) -> Iterator[None]:
+        with mailer.connection() as smtp:
+            yield
+            smtp.send(f"Order {order.id} is confirmed")
+
+    app = fastapi.FastAPI()
+    app.add_middleware(synod.fastapi.SynodMiddleware)
+    app.router.route_class = synod.fastapi.SynodRoute
+    app.post("/", dependencies=[fastapi.Depends(confirm_by_email)])(client.join(lambda: None))
+    with serve(app) as http:
+        abort_after(client, lambda: http.post("/", json={"id": 16}))
+        client.transactional(http.post)("/", json={"id": 17})
+        wait_until(lambda: connection.__exit__.call_count == 2)
+    assert connection.__enter__.return_value.send.mock_calls == [mock.call("Order 17 is confirmed")]
