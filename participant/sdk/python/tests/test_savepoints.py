@@ -1,11 +1,13 @@
 """A savepoint's rollback drops its hooks and reports its other work, and a lock reports the branches before it."""
 
 import contextlib
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
 from conftest import ready_agent
+from psycopg.sql import SQL, Identifier
 from psycopg_pool import ConnectionPool
 from sqlalchemy import create_engine, event, make_url, text
 from support import DEBIT, OPEN_ACCOUNT, Abort, Account, AgentProxy, Base
@@ -67,6 +69,40 @@ def test_rollback_drops_hooks_and_reports_calls(client, proxy, savepoint):
         txn.after_commit(lambda: ran.append("after"))
     assert ran == ["before", "released", "after"]
     assert proxy.requests["end"]["undone"] == {"calls": [undone]}
+
+
+def as_bytes(command, name):
+    return f"{command} {name}".encode()
+
+
+def as_composed(command, name):
+    return SQL("{} {}").format(SQL(command), Identifier(name))
+
+
+def as_template(command, name):
+    """Return `t"{SQL(command):q} {name:i}"`, which is a syntax error before Python 3.14."""
+    from string.templatelib import Interpolation, Template
+
+    return Template(Interpolation(SQL(command), format_spec="q"), " ", Interpolation(name, format_spec="i"))
+
+
+@pytest.mark.parametrize("query", [as_bytes, as_composed, *([as_template] if sys.version_info >= (3, 14) else [])])
+@pytest.mark.parametrize("library", ["psycopg", "sqlalchemy"])
+def test_query_that_is_no_string_is_read_like_one(client, proxy, pool, engine, library, query):
+    def execute(statement):
+        if library == "psycopg":
+            enlist(pool).execute(statement)
+        else:
+            synod.sqlalchemy.enlist(engine).connection().exec_driver_sql(statement)
+
+    with client.transaction():
+        execute(query("SAVEPOINT", "first"))
+        undone = call_and_discard()
+        execute(query("SAVEPOINT", "second"))
+        execute(query("ROLLBACK TO SAVEPOINT", "first"))
+    assert proxy.requests["end"]["undone"] == {"calls": [undone]}
+    with pytest.raises(synod.UsageError, match="began a transaction with SQL"), client.transaction():
+        execute(query("BEGIN; SAVEPOINT", "first"))
 
 
 def test_rollback_reports_a_step(client, proxy, savepoint):

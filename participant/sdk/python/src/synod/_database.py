@@ -25,6 +25,7 @@ from ._context import (
 )
 from ._errors import MISTAKES, DeadlineExceededError, UsageError
 from ._io import run
+from ._query_text import query_text
 from ._savepoints import Savepoint
 from ._slots import Slots
 from ._sql import Statement, classify, releases_session_lock, savepoint_statements
@@ -119,9 +120,10 @@ class Branch(abc.ABC):
             self.__scope.savepoints.on_use(self._database)
 
     def check_sql(self, sql: object) -> None:
-        """Call this with each statement's SQL. It raises for a string that begins a transaction."""
-        if not isinstance(sql, str) or is_managing_branch.get():
+        """Call this with each statement's SQL, in any type that the driver accepts. It raises for a `BEGIN`."""
+        if is_managing_branch.get():
             return
+        sql = query_text(sql)
         if _BEGINS_TRANSACTION.match(sql):
             self.reject(
                 "the work began a transaction with SQL on an enlisted connection, where Synod cannot track it; "

@@ -27,6 +27,7 @@ from ._local_transactions import (
     record_statement,
 )
 from ._patching import wrap_method
+from ._query_text import query_text
 from ._queues import watch_queues
 from ._sql import known_reads
 
@@ -143,7 +144,6 @@ async def _maybe_await(result: Any) -> Any:
 def _guard_psycopg(psycopg: Any) -> None:
     from psycopg.pq import TransactionStatus
     from psycopg.rows import tuple_row
-    from psycopg.sql import SQL, Composed
 
     idle = TransactionStatus.IDLE
     no_transaction = (idle, TransactionStatus.UNKNOWN)
@@ -162,18 +162,9 @@ def _guard_psycopg(psycopg: Any) -> None:
         serializes_statements=True,
     )
 
-    def outline(query: Any) -> str:
-        """Return a query's text with a word in place of each name and value, whose quoting would take much longer."""
-        if isinstance(query, SQL):
-            return query.as_string(None)
-        if isinstance(query, Composed):
-            return "".join(map(outline, query))
-        # Only a template string has `strings`.
-        return _text_of(query) or "x".join(getattr(query, "strings", ("", "")))
-
     def check(cursor: Any, query: Any = None, *_: object, statement: Any = None, **__: object) -> None:
         query = statement if query is None else query
-        before_statement(driver, cursor.connection, query if isinstance(query, str) else outline(query))
+        before_statement(driver, cursor.connection, query_text(query, with_names=False))
 
     execute = psycopg.Cursor.execute
 
@@ -342,7 +333,8 @@ def _guard_dialect(dialect_class: type, name: str) -> None:
         if dialect.driver not in _GUARDED_DIALECT_DRIVERS:
             connection = getattr(kwargs.get("context", args and args[-1]), "root_connection", None)
             if connection is not None:
-                before_statement(_SQLALCHEMY, connection, statement)
+                text = statement if type(statement) is str else query_text(statement, with_names=False)
+                before_statement(_SQLALCHEMY, connection, text)
         return method(dialect, cursor, statement, *args, **kwargs)
 
     setattr(dialect_class, name, guarded)

@@ -4,6 +4,7 @@ import re
 from typing import Literal, NamedTuple
 
 from ._builtins import READING_CALLS, READING_PREFIXES
+from ._query_text import query_text
 
 # A "call" is a query that calls an unknown function, so only the server knows whether it writes.
 Kind = Literal["read", "call", "write", "setting", "begin", "end", "savepoint", "release", "rollback_to"]
@@ -79,14 +80,14 @@ def classify(sql: str) -> Statement:
     return statement
 
 
-def may_write(sql: str) -> bool:
+def may_write(sql: object) -> bool:
     """Return whether SQL may change data. A query may, unless it calls only built-in functions that change no rows."""
-    return classify(sql).kind in ("write", "call")
+    return classify(query_text(sql)).kind in ("write", "call")
 
 
-def unknown_functions(sql: str) -> frozenset[str]:
+def unknown_functions(sql: object) -> frozenset[str]:
     """Return the functions that a query calls, if they are the only reason that it may write."""
-    statement = classify(sql)
+    statement = classify(query_text(sql))
     return statement.functions if statement.kind == "call" else frozenset()
 
 
