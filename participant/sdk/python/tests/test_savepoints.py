@@ -93,7 +93,8 @@ def test_query_that_is_no_string_is_read_like_one(client, proxy, pool, engine, l
         if library == "psycopg":
             enlist(pool).execute(statement)
         else:
-            synod.sqlalchemy.enlist(engine).connection().exec_driver_sql(statement)
+            connection = synod.sqlalchemy.enlist(engine).connection()
+            connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
 
     with client.transaction():
         execute(query("SAVEPOINT", "first"))

@@ -1,6 +1,7 @@
 """Returns the text of a query that is not a string: bytes, an object of `psycopg.sql`, or a template string."""
 
 import sys
+from collections.abc import Iterable
 from typing import Any
 
 # Stands in for a value, and for a query of an unknown type, which then counts as a write.
@@ -17,26 +18,36 @@ def query_text(query: object, *, with_names: bool = True) -> str:
     if isinstance(query, bytes | bytearray):
         return query.decode("latin-1")
     # The application has imported this module if the query needs it.
-    sql: Any = sys.modules.get("psycopg.sql")
-    if sql is None:
-        return _WORD
-    if isinstance(query, sql.SQL) or (with_names and isinstance(query, sql.Identifier)):
-        return str(query.as_string(None))
-    if isinstance(query, sql.Composed):
-        return "".join([query_text(part, with_names=with_names) for part in query])
-    if hasattr(query, "interpolations"):
-        return _template_text(query, sql, with_names)
-    return _WORD
+    sql = sys.modules.get("psycopg.sql")
+    return _text_of_parts((query,), sql, with_names) if sql else _WORD
 
 
-def _template_text(template: Any, sql: Any, with_names: bool) -> str:
+def _text_of_parts(parts: Iterable[Any], sql: Any, with_names: bool) -> str:
+    text = ""
+    for part in parts:
+        if isinstance(part, sql.SQL):
+            text += part.as_string(None)
+        elif isinstance(part, sql.Identifier):
+            text += part.as_string(None) if with_names else _WORD
+        elif isinstance(part, sql.Composed):
+            text += _text_of_parts(part, sql, with_names)
+        elif hasattr(part, "interpolations"):
+            text += _text_of_template(part, sql, with_names)
+        else:
+            text += _WORD
+    return text
+
+
+def _text_of_template(template: Iterable[Any], sql: Any, with_names: bool) -> str:
     """psycopg formats an interpolation as an identifier with `:i`, as SQL with `:q`, and otherwise as a value."""
-    parts: list[object] = []
+    text = ""
     for part in template:
         if isinstance(part, str):
-            parts.append(part)
-        elif part.format_spec == "i" and isinstance(part.value, str):
-            parts.append(sql.Identifier(part.value))
+            text += part
+        elif part.format_spec == "i" and with_names and isinstance(part.value, str):
+            text += sql.Identifier(part.value).as_string(None)
+        elif part.format_spec in ("i", "q"):
+            text += _text_of_parts((part.value,), sql, with_names)
         else:
-            parts.append(part.value if part.format_spec in ("i", "q") else _WORD)
-    return "".join([query_text(part, with_names=with_names) for part in parts])
+            text += _WORD
+    return text
