@@ -10,7 +10,7 @@ import asyncpg
 import psycopg
 import pymysql
 import pytest
-from sqlalchemy import create_engine, make_url, text
+from sqlalchemy import create_engine, event, make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 from support import DEBIT, ENCLOSED, assert_can_begin, assert_cannot_begin, django_database
@@ -132,6 +132,20 @@ def test_unregistered_session_and_connection_count_from_their_begin(client):
         connection.begin()
         assert_cannot_begin(client)
     assert_can_begin(client)
+
+
+@pytest.mark.parametrize("is_savepoint", [False, True])
+def test_sessions_hook_can_begin_a_scope_only_after_the_real_commit(client, engine, balances, is_savepoint):
+    def assert_rejected_in_session(client):
+        with pytest.raises(synod.UsageError, match="inside a session's `begin`"):
+            assert_can_begin(client)
+
+    check = assert_rejected_in_session if is_savepoint else assert_can_begin
+    with Session(engine) as db, db.begin(), db.begin_nested() if is_savepoint else contextlib.nullcontext():
+        db.execute(text(DEBIT))
+        event.listen(db, "before_commit", lambda _: assert_rejected_in_session(client), once=True)
+        event.listen(db, "after_commit", lambda _: check(client), once=True)
+    assert balances() == [90]
 
 
 UNREGISTERED_DJANGO = """

@@ -110,10 +110,16 @@ class _LocalSessions(Database[Any]):
             session.commit()
 
     def check_opening(self) -> None:
-        if stand_in() and flask.has_app_context() and self._registry.has():
+        if not flask.has_app_context() or not self._registry.has():
+            return
+        root = self._registry().get_transaction()
+        # While its `after_commit` listeners run, a session still has the transaction that has ended.
+        if root is not None and not root.is_active:
+            return
+        if stand_in():
             self._commit_test_transaction()
         # The application would expect the scope to have that transaction's writes, locks and settings.
-        if flask.has_app_context() and self._registry.has() and self._registry().in_transaction():
+        if self._registry().in_transaction():
             raise UsageError(
                 "`db.session` began a transaction before the scope, which cannot take it over; put Synod's decorator "
                 "above those that run queries, such as `login_required`, or call `db.session.commit()` before the scope"

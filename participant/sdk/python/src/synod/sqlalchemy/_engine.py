@@ -291,12 +291,17 @@ def _transaction_depth(session: Session) -> int:
 
     Any read begins a transaction implicitly, which does not show that the application relies on one.
     """
-    transaction = session.get_nested_transaction() or session.get_transaction()
-    if transaction is None or transaction.origin is SessionTransactionOrigin.AUTOBEGIN:
+    root = session.get_transaction()
+    # While its `after_commit` listeners run, a session still has the transaction that has ended.
+    if root is None or not root.is_active:
         return 0
-    depth = 1
-    while transaction := transaction.parent:
+    transaction: SessionTransaction | None = session.get_nested_transaction() or root
+    if transaction is root and root.origin is SessionTransactionOrigin.AUTOBEGIN:
+        return 0
+    depth = 0
+    while transaction:
         depth += 1
+        transaction = transaction.parent
     return depth
 
 
