@@ -233,6 +233,64 @@ def test_only_a_background_loop_can_write_after_its_scope_has_aborted(run_async,
     assert balances() == [100, 5]
 
 
+def test_retry_loop_is_no_background_loop(run_async, synod_database_url, balances):
+    async def retry_until_return(write):
+        while True:
+            with contextlib.suppress(psycopg.OperationalError):
+                return await write(DEBIT)
+
+    async def retry_until_break(write):
+        while True:
+            try:
+                await write(DEBIT)
+            except psycopg.OperationalError:
+                continue
+            break
+
+    async def export_with_retries(write):
+        batches = [OPEN_ACCOUNT]
+        while batches:
+            batch = batches.pop()
+            while True:
+                with contextlib.suppress(psycopg.OperationalError):
+                    await write(batch)
+                    break
+
+    async def export_until_cancelled(write):
+        while True:
+            try:
+                await write(OPEN_ACCOUNT)
+                asyncio.current_task().cancel()
+                await asyncio.sleep(60)
+            except asyncio.CancelledError:
+                return
+
+    async def main(client, _):
+        async def run_after_abort(work):
+            has_aborted = asyncio.Event()
+
+            async def write(sql):
+                await has_aborted.wait()
+                await other.execute(sql)
+
+            with contextlib.suppress(Abort):
+                async with client.transaction():
+                    task = asyncio.create_task(work(write))
+                    raise Abort
+            has_aborted.set()
+            await task
+
+        async with await psycopg.AsyncConnection.connect(synod_database_url, autocommit=True) as other:
+            for retry in (retry_until_return, retry_until_break):
+                with pytest.raises(synod.UsageError, match="ended without a commit"):
+                    await run_after_abort(retry)
+            for export in (export_with_retries, export_until_cancelled):
+                await run_after_abort(export)
+
+    run_async(main)
+    assert balances() == [100, 5, 5]
+
+
 def in_executor(work):
     with ThreadPoolExecutor() as executor:
         return next(executor.map(lambda _: work(), [None]))
@@ -266,6 +324,43 @@ def test_executors_thread_does_not_keep_the_scope(client, conn, balances):
         assert executor.submit(synod.in_scope).result()
         with synod.outside():
             executor.submit(conn.execute, DEBIT).result()
+    assert balances() == [90]
+
+
+def test_futures_callback_has_the_scope_of_the_code_that_adds_it(client, pool, conn, balances):
+    def call_when_done(work):
+        may_finish = threading.Event()
+        with ThreadPoolExecutor() as executor:
+            executor.submit(may_finish.wait).add_done_callback(lambda _: work())
+            may_finish.set()
+
+    def debit_on_pool():
+        with pool.connection() as borrowed:
+            borrowed.execute(DEBIT)
+
+    for debit in (debit_on_pool, lambda: conn.execute(DEBIT)):
+        with pytest.raises(synod.UsageError, match=UNENLISTED), client.transaction():
+            call_when_done(debit)
+    assert balances() == [100]
+    with client.transaction():
+        with synod.outside():
+            call_when_done(debit_on_pool)
+        call_when_done(synod.share(lambda: enlist(pool).execute(OPEN_ACCOUNT)))
+    assert balances() == [90, 5]
+
+
+def test_event_loops_own_callbacks_work_in_a_scope(run_async, balances):
+    async def main(client, pool):
+        loop = asyncio.get_running_loop()
+
+        def call_back_into_loop():
+            return asyncio.run_coroutine_threadsafe(asyncio.sleep(0, "done"), loop).result()
+
+        async with client.transaction():
+            assert await loop.run_in_executor(None, call_back_into_loop) == "done"
+            await (await async_enlist(pool)).execute(DEBIT)
+
+    run_async(main)
     assert balances() == [90]
 
 

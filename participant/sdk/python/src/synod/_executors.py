@@ -3,6 +3,8 @@
 Such a task does not become part of a scope, for which it needs `share`. The context only lets the guards reject its
 statements and calls, and a scope that it begins inside the submitter's local transaction. A plain thread gets nothing,
 because libraries start their own threads at their first use.
+
+A future's callback likewise gets the context of the code that adds it, which it also has if the future is done by then.
 """
 
 import concurrent.futures
@@ -19,21 +21,23 @@ _THREAD_POOL_METHODS = ("apply_async", "imap", "imap_unordered", "map", "map_asy
 
 
 def pass_scope_to_executor(module: Any) -> None:
-    wrap_method(module.ThreadPoolExecutor, "submit", _submit)
+    wrap_method(module.ThreadPoolExecutor, "submit", _call_with_context)
+    wrap_method(concurrent.futures.Future, "add_done_callback", _call_with_context)
 
 
 def pass_scope_to_thread_pool(module: Any) -> None:
     for name in _THREAD_POOL_METHODS:
-        wrap_method(module.ThreadPool, name, _submit)
+        wrap_method(module.ThreadPool, name, _call_with_context)
 
 
-def _submit(submit: Callable[..., Any], executor: object, /, *args: Any, **kwargs: Any) -> Any:
+def _call_with_context(method: Callable[..., Any], owner: object, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a method of an executor or a future, whose first argument is a function that another thread will run."""
     member = membership.get() if in_scope() else None
     transactions = tuple(each for each in enclosing_transactions.get() if each.is_current)
     # This subclass pickles its tasks for other interpreters.
-    is_pickled = isinstance(executor, getattr(concurrent.futures, "InterpreterPoolExecutor", ()))
+    is_pickled = isinstance(owner, getattr(concurrent.futures, "InterpreterPoolExecutor", ()))
     if not (member or transactions) or not args or is_pickled:
-        return submit(executor, *args, **kwargs)
+        return method(owner, *args, **kwargs)
     function, *arguments = args
 
     def run_with_context(*args: Any, **kwargs: Any) -> Any:
@@ -42,4 +46,4 @@ def _submit(submit: Callable[..., Any], executor: object, /, *args: Any, **kwarg
 
     # The executor may start a thread now, and some builds of Python give it a copy of this context.
     with setting(membership, None), setting(enclosing_transactions, ()):
-        return submit(executor, run_with_context, *arguments, **kwargs)
+        return method(owner, run_with_context, *arguments, **kwargs)
