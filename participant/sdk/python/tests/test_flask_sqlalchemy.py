@@ -6,7 +6,8 @@ from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from flask_sqlalchemy.track_modifications import models_committed
 from sqlalchemy import make_url, text
-from support import UNENLISTED, Abort, wsgi_client
+from sqlalchemy.exc import IntegrityError
+from support import DEBIT, UNENLISTED, Abort, assert_can_begin, wsgi_client
 
 import synod
 from synod.flask import SynodMiddleware
@@ -74,6 +75,16 @@ def test_callees_signal_follows_the_commit_in_its_application_context(app, clien
             assert signalled == []
         wait_for_hooks()
     assert signalled == [90]
+
+
+@pytest.mark.parametrize("is_test_mode", [False, True])
+def test_signal_of_a_local_commit_can_begin_a_scope(request, app, balances, is_test_mode):
+    if is_test_mode:
+        request.getfixturevalue("synod_test_mode")
+    client = request.getfixturevalue("client")
+    with app.app_context(), models_committed.connected_to(lambda *_, changes: assert_can_begin(client)):
+        debit()
+    assert balances() == [90]
 
 
 def test_earlier_transaction_and_its_objects_are_rejected(app, client, balances):
@@ -169,6 +180,43 @@ def test_function_needs_a_commit_only_if_it_has_written(app, client, balances, f
     assert balances() == [90]
 
 
+def raw_cursor(db):
+    return db.session.connection().connection.cursor()
+
+
+@pytest.mark.parametrize("write", [DEBIT, "SELECT balance FROM debit(10)"])
+def test_write_on_the_drivers_cursor_needs_a_commit(app, client, balances, functions, write):
+    with app.app_context():
+        with pytest.raises(synod.UsageError, match="uncommitted changes"), client.transaction():
+            raw_cursor(db).execute(write)
+        with client.transaction():
+            raw_cursor(db).execute(write)
+            db.session.commit()
+            with contextlib.suppress(Abort), db.session.begin_nested():
+                raw_cursor(db).execute(write)
+                raise Abort
+    assert balances() == [90]
+
+
+def test_read_on_the_drivers_cursor_needs_no_commit(app, client, balances, functions):
+    with app.app_context(), client.transaction():
+        debit()
+        cursor = raw_cursor(db)
+        with cursor.copy("COPY accounts (balance) TO STDOUT") as copy:
+            assert list(copy.rows()) == [("90",)]
+        assert cursor.execute("SELECT balance FROM balance_of(1)").fetchall() == [(90,)]
+    assert balances() == [90]
+
+
+def test_function_on_the_drivers_cursor_works_in_a_pipeline(app, client, balances, functions):
+    with app.app_context(), client.transaction():
+        cursor = raw_cursor(db)
+        with cursor.connection.pipeline():
+            cursor.execute("SELECT balance FROM debit(10)")
+        db.session.commit()
+    assert balances() == [90]
+
+
 def test_function_needs_a_commit_on_mysql_only_if_it_can_write(mysql_agent, mysql_url, mysql_functions):
     app = Flask(__name__)
     app.config["SQLALCHEMY_DATABASE_URI"] = make_url(mysql_url).set(drivername="mysql+pymysql")
@@ -179,6 +227,26 @@ def test_function_needs_a_commit_on_mysql_only_if_it_can_write(mysql_agent, mysq
         execute("SELECT id, year(now()), balance_of(id) FROM accounts")
         with pytest.raises(synod.UsageError, match="uncommitted changes"):
             execute("SELECT 1, charge(150)")
+        db.engine.dispose()
+    assert mysql_functions() == [100]
+
+
+def test_write_on_the_drivers_cursor_needs_a_commit_on_mysql(mysql_agent, mysql_url, mysql_functions):
+    app = Flask(__name__)
+    app.config["SQLALCHEMY_DATABASE_URI"] = make_url(mysql_url).set(drivername="mysql+pymysql")
+    db = SQLAlchemy(app)
+    register(db, app)
+
+    def fail_to_insert():
+        with pytest.raises(IntegrityError):
+            db.session.execute(text("INSERT INTO accounts (id) VALUES (1)"))
+
+    with app.app_context(), contextlib.closing(synod.Client(mysql_agent)) as client:
+        with client.transaction():
+            fail_to_insert()
+        with pytest.raises(synod.UsageError, match="uncommitted changes"), client.transaction():
+            fail_to_insert()
+            raw_cursor(db).execute(DEBIT)
         db.engine.dispose()
     assert mysql_functions() == [100]
 

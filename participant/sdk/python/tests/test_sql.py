@@ -17,6 +17,8 @@ READS = [
     "SELECT count(*) FROM notes WHERE id = %(update)s",
     "WITH RECURSIVE numbers(n) AS (SELECT 1) SELECT n FROM numbers",
     "SELECT count(*) INTO @total FROM orders",
+    "COPY accounts (balance) TO STDOUT",
+    "COPY (SELECT count(*) FROM accounts) TO STDOUT (FORMAT csv)",
 ]
 WRITES = [
     r"SELECT 'O\'Brien', debit(1), 'O\'Hara'",
@@ -26,6 +28,9 @@ WRITES = [
     "SELECT pg_jobs.claim(1)",
     "SELECT debit/* all */(150)",
     "SET @balance = debit(150)",
+    "COPY accounts (balance) FROM STDIN",
+    "COPY (DELETE FROM accounts RETURNING id) TO STDOUT",
+    "COPY (SELECT debit(150)) TO STDOUT",
 ]
 
 

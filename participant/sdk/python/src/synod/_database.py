@@ -144,6 +144,12 @@ class Branch(abc.ABC):
         if not is_managing_branch.get():
             await self.__scope.wait_for_lock()
 
+    def on_driver_statement(self, sql: str) -> None:  # noqa: B027
+        """Override this to see each statement of the work before the driver sends it, even if it bypasses the library.
+
+        It is called only for the drivers that Synod guards. `sql` may have placeholders for names and values.
+        """
+
     def _on_statement(self, sql: str) -> None:
         kind = classify(sql).kind
         self._has_statements |= kind in ("read", "call", "write")

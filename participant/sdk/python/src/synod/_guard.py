@@ -70,6 +70,7 @@ def _check_in_scope(driver: Driver, connection: object, sql: str) -> bool:
         return True
     if branch := open_branch_on(connection):
         branch._on_statement(sql)
+        branch.on_driver_statement(sql)
         return True
     member = membership.get()
     if member is None or not _would_escape(member, sql) or is_local(driver, connection):

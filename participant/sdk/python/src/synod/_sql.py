@@ -43,6 +43,7 @@ _CALL = re.compile(r"(\b(?:as|with|recursive)\s++|::\s*+)?(?<![\w\"$])((?:[\w\"$
 _SAVEPOINT_NAME = re.compile(r"\"?([^\s\"]+)\"?\s*$")
 _ROLLBACK_TO = re.compile(r"\s*rollback\s+((work|transaction)\s+)?to\b")
 _SET_STATEMENT = re.compile(r"\s*set\s+statement\b.*?\bfor\b", re.DOTALL)
+_COPY_TO_CLIENT = re.compile(r"\s*copy\b\s*+(?P<source>.*)\bto\s+stdout\b", re.DOTALL)
 
 _SAVEPOINT_WORD = re.compile(r"savepoint|release|rollback", re.IGNORECASE)
 _UNLOCK = re.compile(r"\b(pg_advisory_unlock(_all)?|RELEASE_LOCK|RELEASE_ALL_LOCKS)\s*\(", re.IGNORECASE)
@@ -148,6 +149,9 @@ def _classify_one(sql: str) -> Statement:
     # MariaDB has `SET STATEMENT settings FOR statement`.
     if prefix := _SET_STATEMENT.match(sql):
         return _classify_one(sql[prefix.end() :])
+    if copy := _COPY_TO_CLIENT.match(sql):
+        # The source is a query in parentheses, or a table.
+        return _classify_one(copy["source"]) if copy["source"].startswith("(") else _READ
     word = match[1] if (match := _FIRST_WORD.match(sql)) else ""
     if word in _QUERIES:
         writes = any(not clause[1] for clause in _WRITING_WORD.finditer(sql))

@@ -2,7 +2,7 @@
 
 import contextlib
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Literal, Self, TypeVar, cast
 
@@ -74,6 +74,8 @@ class SessionBranch(Branch):
         # For each open savepoint, what was uncommitted when it began.
         self._uncommitted_before: list[_Uncommitted] = []
         self._has_begun = False
+        # Whether the driver's next statement is one that SQLAlchemy has announced, and whose success it will report.
+        self._is_statement_announced = False
         self._after_commit = _DeferredListeners(())
 
     @classmethod
@@ -120,6 +122,15 @@ class SessionBranch(Branch):
         calls = self.uncommitted.calls
         return self.uncommitted.has_writes or (calls is not None and run_blocking(calls.may_have_written(self._query)))
 
+    def on_driver_statement(self, sql: str) -> None:
+        if self._is_statement_announced:
+            self._is_statement_announced = False
+        elif not unknown_functions(sql):
+            self.uncommitted.has_writes |= may_write(sql)
+        # An async driver's own methods run outside SQLAlchemy's greenlet, so no query can precede them here.
+        elif not self.bind.dialect.is_async:
+            self._record_calls(sql, self._query_driver)
+
     def on_savepoint_begin(self) -> None:
         self._uncommitted_before.append(dataclasses.replace(self.uncommitted))
         super().on_savepoint_begin()
@@ -150,6 +161,12 @@ class SessionBranch(Branch):
 
     async def _query(self, sql: str) -> Sequence[Sequence[Any]]:
         return self._connection.exec_driver_sql(sql).all()
+
+    async def _query_driver(self, sql: str) -> Sequence[Sequence[Any]]:
+        """Unlike `_query`, this raises the driver's own errors, and works in a pipeline of psycopg."""
+        with contextlib.closing(self._connection.connection.cursor()) as cursor:
+            cursor.execute(sql)
+            return cursor.fetchall()
 
     def _create_session(self, connection: Any, join_mode: str) -> None:
         self.handle = self.factory(bind=connection, join_transaction_mode=join_mode, close_resets_only=False)
@@ -254,18 +271,23 @@ class SessionBranch(Branch):
         self.check_sql(sql)
         if self.bind.dialect.is_async:
             cast(Any, connection.connection.dbapi_connection).run_async(lambda _: self.wait_for_lock())
+        self._record_calls(sql, self._query)
+        self._is_statement_announced = True
+
+    def _record_calls(self, sql: str, query: Callable[[str], Awaitable[Sequence[Sequence[Any]]]]) -> None:
         functions = unknown_functions(sql)
         # The agent's scripts do not count as being in the scope.
         if functions and in_scope() and not self.uncommitted.has_writes:
             if self.uncommitted.calls is None:
-                calls = FunctionCalls(connection.dialect.name)
-                run_blocking(calls.start_counting(self._query))
+                calls = FunctionCalls(self._connection.dialect.name)
+                run_blocking(calls.start_counting(query))
                 self.uncommitted.calls = calls
             self.uncommitted.calls.names |= functions
 
     def _after_statement(
         self, connection: Connection, cursor: Any, statement: str, parameters: object, context: Any, executemany: bool
     ) -> None:
+        self._is_statement_announced = False
         if not may_write(statement):
             return
         self.uncommitted.has_writes |= not unknown_functions(statement)
