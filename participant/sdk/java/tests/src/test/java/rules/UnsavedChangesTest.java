@@ -5,12 +5,17 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import entities.Basket;
 import entities.Baskets;
+import entities.Line;
+import entities.Note;
 import example.synod.Synod;
 import example.synod.UsageException;
 import jakarta.persistence.EntityManager;
 import jakarta.persistence.EntityManagerFactory;
+import java.util.ArrayList;
+import java.util.HashSet;
 import java.util.function.Consumer;
 import javax.sql.DataSource;
+import org.hibernate.Hibernate;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
@@ -60,7 +65,7 @@ class UnsavedChangesTest {
 
         @Bean
         PersistenceManagedTypes managedTypes() {
-            return PersistenceManagedTypes.of(Basket.class.getName());
+            return PersistenceManagedTypes.of(Basket.class.getName(), Line.class.getName(), Note.class.getName());
         }
     }
 
@@ -130,6 +135,122 @@ class UnsavedChangesTest {
             });
         });
         assertThat(load().status).isEqualTo("paid");
+    }
+
+    @Test
+    void changeToAnInverseCollectionFailsTheScope() {
+        saveChildren();
+        assertRejected("Basket.lines", basket -> basket.lines.add(lineOf(basket)));
+        assertRejected("Basket.lines", basket -> basket.lines.clear());
+        assertRejected("Basket.lines", basket -> basket.lines = new HashSet<>());
+        assertRejected("Basket.lines", basket -> baskets.save(basket).lines.clear());
+        assertRejected("Basket.lines", basket -> {
+            Line line = basket.lines.iterator().next();
+            line.quantity++;
+            merge(line);
+            basket.lines.remove(line);
+        });
+    }
+
+    @Test
+    void changeToALazyInverseCollectionFailsTheScope() {
+        saveChildren();
+        inView(basket -> assertRejected("Basket.notes", same -> basket.notes.add(noteOf(basket, "urgent"))));
+        inView(basket -> assertRejected("Basket.notes", same -> basket.notes.clear()));
+        inView(basket ->
+                assertRejected("Basket.notes", same -> basket.notes.remove(entities.find(Note.class, "gift"))));
+        inView(basket -> assertRejected("Basket.notes", same -> basket.notes = new ArrayList<>()));
+    }
+
+    @Test
+    void inverseCollectionMayBeLoadedOrSaved() {
+        saveChildren();
+        commit(basket -> assertThat(basket.lines).hasSize(1));
+        inView(basket -> commit(same -> assertThat(basket.notes).hasSize(1)));
+        inView(basket -> commit(same -> basket.shownLines.clear()));
+        inView(basket -> commit(same -> local.executeWithoutResult(status -> {
+            basket.notes.add(noteOf(basket, "urgent"));
+            basket.lines.add(lineOf(basket));
+        })));
+        assertThat(load().lines).hasSize(2);
+        commit(basket -> {
+            basket.lines.clear();
+            basket.lines.add(lineOf(basket));
+            baskets.save(basket);
+        });
+        assertThat(load().lines).hasSize(1);
+    }
+
+    @Test
+    void inverseCollectionMayFollowAChildThatIsSaved() {
+        commit(basket -> {
+            Line persisted = lineOf(basket);
+            local.executeWithoutResult(status -> entities.persist(persisted));
+            basket.lines.add(persisted);
+
+            Line merged = lineOf(basket);
+            basket.lines.add(merged);
+            merge(merged);
+
+            basket.lines.add(synod.outside(() -> merge(lineOf(basket))));
+        });
+        commit(stale -> {
+            Basket basket = local.execute(status -> {
+                Basket managed = load();
+                Hibernate.initialize(managed.notes);
+                return managed;
+            });
+            Note note = noteOf(basket, "gift");
+            merge(note);
+            basket.notes.add(note);
+            basket.notes.add(synod.outside(() -> merge(noteOf(basket, "urgent"))));
+        });
+        assertThat(load().lines).hasSize(3);
+    }
+
+    @Test
+    void inverseCollectionMayFollowAChildThatIsMovedOrDeleted() {
+        saveChildren();
+        commit(basket -> {
+            local.executeWithoutResult(status -> load().lines.clear());
+            basket.lines.clear();
+        });
+        assertThat(load().lines).isEmpty();
+
+        merge(lineOf(load()));
+        commit(basket -> {
+            Basket other = new Basket();
+            other.id = 1;
+            baskets.save(other);
+            Line line = basket.lines.iterator().next();
+            basket.lines.remove(line);
+            other.lines.add(line);
+            line.basket = other;
+            merge(line);
+        });
+        assertThat(baskets.findById(1).orElseThrow().lines).hasSize(1);
+    }
+
+    private void saveChildren() {
+        merge(lineOf(load()));
+        merge(noteOf(load(), "gift"));
+    }
+
+    private <T> T merge(T entity) {
+        return local.execute(status -> entities.merge(entity));
+    }
+
+    private static Line lineOf(Basket basket) {
+        Line line = new Line();
+        line.basket = basket;
+        return line;
+    }
+
+    private static Note noteOf(Basket basket, String text) {
+        Note note = new Note();
+        note.basket = basket;
+        note.text = text;
+        return note;
     }
 
     /** Does what open-in-view does for a request, and loads the basket. */

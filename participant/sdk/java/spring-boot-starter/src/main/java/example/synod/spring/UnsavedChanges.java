@@ -8,6 +8,7 @@ import java.util.IdentityHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.function.Predicate;
+import java.util.stream.IntStream;
 import org.hibernate.Hibernate;
 import org.hibernate.bytecode.enhance.spi.LazyPropertyInitializer;
 import org.hibernate.collection.spi.PersistentCollection;
@@ -17,6 +18,7 @@ import org.hibernate.engine.spi.Status;
 import org.hibernate.event.service.spi.EventListenerRegistry;
 import org.hibernate.event.spi.EventType;
 import org.hibernate.event.spi.FlushEvent;
+import org.hibernate.event.spi.PreUpdateEvent;
 import org.hibernate.persister.entity.EntityPersister;
 import org.hibernate.type.CollectionType;
 import org.hibernate.type.Type;
@@ -26,12 +28,13 @@ import org.hibernate.type.Type;
  * whole work, nothing flushes the entity, and the rest of the transaction would commit without it.
  */
 final class UnsavedChanges {
-    /**
-     * For each of the thread's scopes, the state in which each entity was last read or written. A suspended scope's entity
-     * can be saved by work that commits alone.
-     */
-    private static final ThreadLocal<Map<Scope, Map<Object, Snapshot>>> SNAPSHOTS =
-            ThreadLocal.withInitial(HashMap::new);
+    /** Has all of the thread's scopes, because a suspended scope's entity can be saved by work that commits alone. */
+    private static final ThreadLocal<Map<Scope, UnsavedChanges>> SCOPES = ThreadLocal.withInitial(HashMap::new);
+
+    /** The state in which each entity was last read or written. */
+    private final Map<Object, Snapshot> snapshots = new IdentityHashMap<>();
+
+    private final InverseCollections inverseCollections = new InverseCollections();
 
     /** {@code isUnchanged} takes the property's current value. */
     private record Property(int index, Predicate<Object> isUnchanged) {}
@@ -49,12 +52,14 @@ final class UnsavedChanges {
         });
         registry.getEventListenerGroup(EventType.PRE_UPDATE).appendListener(event -> {
             remember(event.getEntity(), event.getPersister());
+            if (changesAssociation(event)) release(event.getPersister(), event.getId());
             return false;
         });
         registry.getEventListenerGroup(EventType.FLUSH).appendListener(UnsavedChanges::onFlush);
         registry.getEventListenerGroup(EventType.EVICT).appendListener(event -> forget(event.getObject()));
         registry.getEventListenerGroup(EventType.PRE_DELETE).appendListener(event -> {
             forgetRow(event.getPersister(), event.getId());
+            release(event.getPersister(), event.getId());
             return false;
         });
     }
@@ -72,15 +77,18 @@ final class UnsavedChanges {
 
     /** Accepts an entity's current state, which Hibernate has copied to a managed entity. */
     static void onMerge(Object original) {
-        for (var snapshots : allSnapshots()) {
-            snapshots.computeIfPresent(original, (entity, old) -> snapshotOf(entity, old.persister));
+        for (UnsavedChanges changes : ofAllScopes()) {
+            changes.inverseCollections.onStored(original);
+            changes.snapshots.computeIfPresent(original, (entity, old) -> changes.snapshotOf(entity, old.persister));
         }
     }
 
     static void check(Scope scope) {
         // The commit of the scope's own local transaction flushes everything that is meant to be written.
         if (LocalTransactions.hasOutermost()) return;
-        SNAPSHOTS.get().getOrDefault(scope, Map.of()).forEach((entity, snapshot) -> {
+        UnsavedChanges changes = SCOPES.get().get(scope);
+        if (changes == null) return;
+        changes.snapshots.forEach((entity, snapshot) -> {
             Object[] values = snapshot.persister.getValues(entity);
             for (Property property : snapshot.properties) {
                 if (property.isUnchanged.test(values[property.index])) continue;
@@ -96,44 +104,59 @@ final class UnsavedChanges {
 
     private static void remember(Object entity, EntityPersister persister) {
         Scope scope = Scope.current();
-        if (scope == null || entity == null || !persister.isMutable() || LocalTransactions.hasOutermost()) return;
-        SNAPSHOTS
-                .get()
-                .computeIfAbsent(scope, key -> {
-                    scope.afterCompletion(outcome -> SNAPSHOTS.get().remove(scope));
-                    return new IdentityHashMap<>();
-                })
-                .put(entity, snapshotOf(entity, persister));
+        if (entity == null) return;
+        if (scope != null && persister.isMutable() && !LocalTransactions.hasOutermost()) {
+            UnsavedChanges changes = SCOPES.get().computeIfAbsent(scope, key -> {
+                scope.afterCompletion(outcome -> SCOPES.get().remove(scope));
+                return new UnsavedChanges();
+            });
+            changes.snapshots.put(entity, changes.snapshotOf(entity, persister));
+        }
+        for (UnsavedChanges changes : ofAllScopes()) changes.inverseCollections.onStored(entity);
+    }
+
+    private static boolean changesAssociation(PreUpdateEvent event) {
+        if (ofAllScopes().isEmpty()) return false;
+        Object[] oldState = event.getOldState();
+        if (oldState == null) return true;
+        Type[] types = event.getPersister().getPropertyTypes();
+        return IntStream.range(0, types.length)
+                .anyMatch(index -> types[index].isEntityType() && oldState[index] != event.getState()[index]);
+    }
+
+    private static void release(EntityPersister persister, Object id) {
+        for (UnsavedChanges changes : ofAllScopes()) changes.inverseCollections.onReleased(persister, id);
     }
 
     /** A flush also changes versions, generated values and collections. */
     private static void onFlush(FlushEvent event) {
         var context = event.getSession().getPersistenceContextInternal();
-        for (var snapshots : allSnapshots()) {
-            snapshots.replaceAll((entity, old) -> context.isEntryFor(entity) ? snapshotOf(entity, old.persister) : old);
+        for (UnsavedChanges changes : ofAllScopes()) {
+            changes.snapshots.replaceAll(
+                    (entity, old) -> context.isEntryFor(entity) ? changes.snapshotOf(entity, old.persister) : old);
         }
     }
 
     private static void forget(Object entity) {
         if (!Hibernate.isInitialized(entity)) return;
-        for (var snapshots : allSnapshots()) snapshots.remove(Hibernate.unproxy(entity));
+        for (UnsavedChanges changes : ofAllScopes()) changes.snapshots.remove(Hibernate.unproxy(entity));
     }
 
     /** Spring Data deletes a managed copy of the entity that it is given. */
     private static void forgetRow(EntityPersister persister, Object id) {
-        for (var snapshots : allSnapshots()) {
-            snapshots
+        for (UnsavedChanges changes : ofAllScopes()) {
+            changes.snapshots
                     .entrySet()
                     .removeIf(entry -> entry.getValue().persister == persister
                             && id.equals(persister.getIdentifierMapping().getIdentifier(entry.getKey())));
         }
     }
 
-    private static Collection<Map<Object, Snapshot>> allSnapshots() {
-        return SNAPSHOTS.get().values();
+    private static Collection<UnsavedChanges> ofAllScopes() {
+        return SCOPES.get().values();
     }
 
-    private static Snapshot snapshotOf(Object entity, EntityPersister persister) {
+    private Snapshot snapshotOf(Object entity, EntityPersister persister) {
         Object[] values = persister.getValues(entity);
         int versionIndex = persister.isVersioned()
                 ? persister.getVersionMapping().getVersionAttribute().getStateArrayPosition()
@@ -145,18 +168,23 @@ final class UnsavedChanges {
             Type type = persister.getPropertyTypes()[index];
             boolean isStored = type.isCollectionType() || persister.getPropertyUpdateability()[index];
             if (isVersion || !isLoaded || !isStored) continue;
-            properties.add(new Property(index, comparisonWith(values[index], type, persister.getFactory())));
+            properties.add(new Property(index, comparisonWith(values[index], persister, index)));
         }
         return new Snapshot(persister, properties);
     }
 
-    private static Predicate<Object> comparisonWith(Object old, Type type, SessionFactoryImplementor factory) {
+    private Predicate<Object> comparisonWith(Object old, EntityPersister persister, int index) {
+        Type type = persister.getPropertyTypes()[index];
+        SessionFactoryImplementor factory = persister.getFactory();
         if (type instanceof CollectionType collection) {
-            // The other side of the association stores an inverse collection. A dirty one has just been merged.
-            boolean isInverse = factory.getMappingMetamodel()
-                    .getCollectionDescriptor(collection.getRole())
-                    .isInverse();
-            boolean isComparable = !isInverse && old instanceof PersistentCollection<?> && !isDirty(old);
+            var metamodel = factory.getMappingMetamodel();
+            var mapping = metamodel.getCollectionDescriptor(collection.getRole());
+            if (mapping.isInverse()) {
+                EntityPersister children = metamodel.getEntityDescriptor(collection.getAssociatedEntityName(factory));
+                return inverseCollections.comparisonWith(old, persister.getPropertyCascadeStyles()[index], children);
+            }
+            // A dirty collection has just been merged.
+            boolean isComparable = old instanceof PersistentCollection<?> && !isDirty(old);
             return value -> !isComparable || (value == old && !isDirty(value));
         }
         if (type.isEntityType()) return value -> value == old;
