@@ -60,7 +60,9 @@ final class Initiator {
     }
 
     private <T, E extends Throwable> Committed<T> runAttempts(Work<T, E> work) throws E {
-        mayRetry = options.maxAttempts() > 1 && synod.framework.allowsRetry();
+        // In a local transaction's callback, the attempts do not see the state that the framework has on the thread.
+        boolean unbindsFramework = ThreadState.get().isInLocalCallbacks;
+        mayRetry = options.maxAttempts() > 1 && (unbindsFramework || synod.framework.allowsRetry());
         while (true) {
             Scope scope = new Scope(synod, Scope.Kind.INITIATOR, null, new HashMap<>());
             begin(scope, JoinMode.REQUIRED);

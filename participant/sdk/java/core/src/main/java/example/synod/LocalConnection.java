@@ -83,6 +83,11 @@ final class LocalConnection implements InvocationHandler {
         return isSignificant;
     }
 
+    /** Returns whether a transaction has ended on this connection since it was borrowed. */
+    boolean hasEndedTransaction() {
+        return endedCount > 0;
+    }
+
     OpenTransaction currentTransaction() {
         return new OpenTransaction(this, endedCount);
     }

@@ -96,7 +96,7 @@ public final class Scope {
     private final Kind kind;
     private final Thread owner = Thread.currentThread();
     private final ScopeListener.Completion completion;
-    /** Restores the thread's submitter, and resumes a test's transaction that the test mode has set aside. */
+    /** Restores the thread's submitter, and the transaction of a test or callback that was set aside for this scope. */
     private final Runnable resumeThread;
 
     private final List<Consumer<Outcome>> hooks = new ArrayList<>();
@@ -131,11 +131,13 @@ public final class Scope {
         this.traceHeaders = traceHeaders;
         StandIn standIn = StandIn.current();
         Runnable resumeTest = standIn == null ? () -> {} : standIn.beforeScope();
-        // A task that begins a scope of its own is independent of its submitter's scope.
         ThreadState thread = ThreadState.get();
+        Runnable resumeFramework = thread.isInLocalCallbacks ? synod.framework.suspend() : () -> {};
+        // A task that begins a scope of its own is independent of its submitter's scope.
         Runnable restoreSubmitter = thread.replaceSubmitter(null, thread.enclosingTransactions());
         this.resumeThread = () -> {
             restoreSubmitter.run();
+            resumeFramework.run();
             resumeTest.run();
         };
         try {
@@ -161,6 +163,19 @@ public final class Scope {
      */
     public static Runnable suspend() {
         return ThreadState.get().suspend();
+    }
+
+    /**
+     * Sets whether this thread runs the callbacks of a local transaction that has ended, but that the framework still has
+     * bound. A scope may begin there, and {@linkplain TransactionFramework#suspend unbinds} that transaction while it runs.
+     *
+     * @return the previous value
+     */
+    public static boolean setInLocalCallbacks(boolean isInLocalCallbacks) {
+        ThreadState thread = ThreadState.get();
+        boolean previous = thread.isInLocalCallbacks;
+        thread.isInLocalCallbacks = isInLocalCallbacks;
+        return previous;
     }
 
     /** Returns what opened it. */

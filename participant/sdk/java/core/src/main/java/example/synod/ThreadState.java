@@ -24,6 +24,8 @@ final class ThreadState {
     Scope submitter;
     /** The connections on which the thread's present work has begun a local transaction. */
     Set<LocalConnection> localTransactions = new HashSet<>();
+    /** See {@link Scope#setInLocalCallbacks}. */
+    boolean isInLocalCallbacks;
 
     /** The local transactions in which the thread's present task was submitted. */
     private List<OpenTransaction> inherited = List.of();
@@ -104,6 +106,9 @@ final class ThreadState {
         localTransactions.removeIf(connection -> !connection.hasTransactionOf(Thread.currentThread()));
         StandIn standIn = StandIn.current();
         for (LocalConnection connection : localTransactions) {
+            // The framework turns autocommit on only after the callbacks, so their statements seem to begin a
+            // transaction.
+            if (isInLocalCallbacks && connection.hasEndedTransaction()) continue;
             boolean belongsToTest = standIn != null && standIn.isRedirected(connection.pool);
             if (!belongsToTest && connection.isSignificant()) enclosing.add(connection.currentTransaction());
         }

@@ -67,7 +67,10 @@ public interface TransactionFramework {
     /** Runs after a scope has ended, and before its hooks. */
     default void afterScope(boolean hasFailed) {}
 
-    /** Unbinds the thread's connections and local transactions for {@link Synod#outside}, until the result is run. */
+    /**
+     * Unbinds the thread's connections and local transactions until the result is run. It runs for {@link Synod#outside},
+     * and for a scope in a {@linkplain Scope#setInLocalCallbacks local transaction's callback}.
+     */
     default Runnable suspend() {
         return () -> {};
     }

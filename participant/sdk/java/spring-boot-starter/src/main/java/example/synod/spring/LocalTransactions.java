@@ -157,6 +157,8 @@ final class LocalTransactions implements MethodInterceptor {
         }
 
         Deque<Runnable> cleanup = new ArrayDeque<>();
+        // A transaction that a callback begins encloses a scope like any other.
+        if (Scope.setInLocalCallbacks(false)) cleanup.push(() -> Scope.setInLocalCallbacks(true));
         try {
             if (suspends && scope != null) {
                 HibernateSupport.disconnect();
@@ -206,8 +208,8 @@ final class LocalTransactions implements MethodInterceptor {
         Deque<Runnable> cleanup = cleanups.remove(status);
         try {
             if (Scope.current() != null) completeInScope(Scope.current(), status, commits);
-            else if (commits) manager.commit(status);
-            else manager.rollback(status);
+            else if (commits) LocalCallbacks.during(status, () -> manager.commit(status));
+            else LocalCallbacks.during(status, () -> manager.rollback(status));
         } finally {
             if (cleanup != null) cleanup.forEach(Runnable::run);
         }
