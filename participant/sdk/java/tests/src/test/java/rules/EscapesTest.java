@@ -171,6 +171,12 @@ class EscapesTest {
         }
 
         @Async
+        @Transactional
+        CompletableFuture<Integer> insertLocally(int number) {
+            return insert(number);
+        }
+
+        @Async
         @Transactional(propagation = Propagation.REQUIRES_NEW)
         CompletableFuture<Integer> insertAlone(int number) {
             return insert(number);
@@ -183,6 +189,10 @@ class EscapesTest {
             return insert(number);
         }
     }
+
+    @EnableAsync
+    @Import(Tasks.class)
+    static class AsyncTasks {}
 
     @BeforeEach
     void reset() {
@@ -199,6 +209,25 @@ class EscapesTest {
                 .exceptionally(error -> null)
                 .join());
         assertThat(DECORATED_COUNT).hasValue(decoratedCount + 2);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"", "jpa"})
+    void errorOfATransactionalTaskHasTheRemedyAsItsCause(String libraries) {
+        Boot.with(libraries)
+                .withPropertyValues("spring.jpa.properties.hibernate.cache.use_second_level_cache=false")
+                .withBean(DataSource.class, () -> Databases.pool(URL))
+                .withUserConfiguration(AsyncTasks.class)
+                .run(started -> {
+                    Synod client = started.getBean(Synod.class);
+                    Tasks ownTasks = started.getBean(Tasks.class);
+                    assertThatThrownBy(() -> client.transaction(
+                                    () -> ownTasks.insertLocally(1).get()))
+                            .rootCause()
+                            .isInstanceOf(UsageException.class)
+                            .hasMessageContainingAll("on another thread", "Synod.outside");
+                });
+        assertThat(rows()).isEmpty();
     }
 
     @ParameterizedTest
