@@ -189,7 +189,8 @@ fn sessions_probe_for_the_successor_of_a_paused_leader() {
 /// The graph is lost with each leader, and the reports with each broken stream.
 #[test]
 fn t28_deadlocks_are_resolved_despite_leader_changes_and_faulty_reports() {
-    let counts = run_seeds(8, |spec| {
+    // Only about one seed in seven has a deadlock.
+    let counts = run_seeds(32, |spec| {
         spec.setup.client_network.loss_ppm = 10_000;
         inject_every(spec, 1_500_000, |number, _| {
             Fault::Pause(ReplicaId(u8::try_from(number % 3).expect("small") + 1), 900_000)
