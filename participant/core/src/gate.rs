@@ -9,6 +9,7 @@ use alloc::string::String;
 
 /// Stands for the set of coordinator addresses with which a process is configured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct AddressDigest(pub u64);
 
 /// What a process knows about its right to a database.

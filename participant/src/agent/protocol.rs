@@ -285,10 +285,10 @@ pub(super) struct AppError {
     pub(super) message: String,
     /// A database's SQLSTATE (PostgreSQL) or error number (MySQL).
     pub(super) code: Option<String>,
-    pub(super) table: Option<String>,
-    pub(super) constraint: Option<String>,
+    pub(super) table: Option<Box<str>>,
+    pub(super) constraint: Option<Box<str>>,
     /// The application's own words around a database's error.
-    pub(super) own_message: Option<String>,
+    pub(super) own_message: Option<Box<str>>,
     /// The SDK knows it to be a conflict or an outage, such as a broken connection.
     pub(super) retryable: bool,
     /// The pool has refused a connection, because its queue is too long.
