@@ -8,7 +8,7 @@ use synod_sdk_tests::{Engine, World};
 
 use super::adapter;
 
-/// Starts an agent, and expects it to explain the remedy and not to be ready.
+/// Starts an agent, and expects it to explain the remedy. It then exits, and is not ready until it has.
 async fn expect_rejection(world: &World, url: &str, arguments: &[&str], remedies: &[&str]) {
     let mut agent = command("synod");
     agent
@@ -26,8 +26,8 @@ async fn expect_rejection(world: &World, url: &str, arguments: &[&str], remedies
         remedies.iter().all(|remedy| log.contains(remedy)).then_some(())
     })
     .await;
-    assert_eq!(get(&metrics, "/readyz").await.unwrap().0, 503);
-    agent.kill().await;
+    let readiness = get(&metrics, "/readyz").await.map(|(status, _)| status);
+    assert!(matches!(readiness, None | Some(503)), "{readiness:?}");
 }
 
 #[tokio::test]
