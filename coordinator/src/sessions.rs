@@ -219,6 +219,7 @@ fn completes_request(response: &SessionResponse) -> bool {
         | SessionResponse::Deliver { .. }
         | SessionResponse::Prepare { .. }
         | SessionResponse::Prove { .. }
+        | SessionResponse::LossVerdicts(_)
         | SessionResponse::InitiatorLost { .. }
         | SessionResponse::Deadlock { .. }
         | SessionResponse::Watermark { .. } => false,
@@ -333,6 +334,8 @@ mod tests {
             request: RequestId(request),
             cluster_id: ClusterId([1; 16]),
             restore_count: 0,
+            lost_up_to: None,
+            witnesses: Vec::new(),
         }
     }
 

@@ -222,7 +222,14 @@ fn cluster_warnings(status: &CoreStatus) -> impl Iterator<Item = String> {
             .to_owned()
     });
     let all = full.into_iter().chain(clocks(status));
-    all.chain(restored).chain(outdated_replicas(status))
+    let losses = status.losses.iter().map(|loss| {
+        format!(
+            "database {} has lost commits that it had acknowledged, from {}: its older prepared branches and steps are \
+             held for an operator; list them with `synod restore check`, and finish with `synod restore release --reason WHY`",
+            loss.database, loss.span
+        )
+    });
+    all.chain(restored).chain(losses).chain(outdated_replicas(status))
 }
 
 /// Returns a warning about replicas that have not been upgraded.
@@ -419,6 +426,7 @@ mod tests {
             next_expiry_in_ms: Some(539_000),
             unfinished_count: 3,
             hazard_count: 0,
+            losses: Vec::new(),
             session_count: 0,
             lease_count: 0,
             lock_count: 0,

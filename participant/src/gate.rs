@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use sha2::{Digest as _, Sha256};
-pub use synod_participant_core::gate::AddressDigest;
-pub(crate) use synod_participant_core::gate::Standing;
+pub(crate) use synod_participant_core::gate::{AddressDigest, Standing};
 use tokio::sync::watch;
 
 /// All handles of an open database have the same gate. Cheap to clone.

@@ -138,6 +138,7 @@ mod clock;
 mod confinement;
 mod error;
 mod gate;
+mod ledger;
 mod panic;
 mod pruning;
 mod random;

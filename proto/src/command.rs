@@ -16,6 +16,7 @@ use crate::limits::{
     MAX_BRANCHES, MAX_COMMAND_BYTES, MAX_NAME_BYTES, MAX_REQUIRED_LOCKS, MAX_RESOURCES, MAX_TEXT_BYTES,
 };
 use crate::locks::{ForceRelease, LockCommand, LockName};
+use crate::loss::LossCommand;
 use crate::session::{AbortCause, AbortKind};
 use crate::text::{AuditInfo, truncate_text};
 use crate::version::ProtocolVersion;
@@ -64,6 +65,7 @@ pub enum Command {
     Lead(ReplicaId, AuditInfo),
     /// Operator action: makes this identity the owner of an attached database.
     SetOwner(ResourceId, Identity, AuditInfo),
+    Loss(LossCommand),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -181,6 +183,7 @@ const TAG_COMMIT_LOST: u8 = 11;
 const TAG_RAISE_VERSION: u8 = 12;
 const TAG_LEAD: u8 = 13;
 const TAG_SET_OWNER: u8 = 14;
+const TAG_LOSS: u8 = 15;
 const DECIDE_VERSION: u8 = 2;
 const VERDICT_COMMIT: u8 = 1;
 const VERDICT_ABORT: u8 = 2;
@@ -208,6 +211,7 @@ impl Command {
             | Self::CommitLost(..)
             | Self::Lead(..)
             | Self::SetOwner(..) => ProtocolVersion::FIRST,
+            Self::Loss(_) => ProtocolVersion::LOSSES,
             // Every binary decodes this command, but only one that supports the named version can apply it.
             Self::RaiseVersion(version) => *version,
         }
@@ -236,6 +240,7 @@ impl Command {
             | Self::Lead(_, audit_info)
             | Self::SetOwner(_, _, audit_info)
             | Self::Locks(LockCommand::ForceRelease(ForceRelease { audit_info, .. })) => Some(audit_info),
+            Self::Loss(command) => command.audit_info(),
             Self::Noop
             | Self::Establish(_)
             | Self::Decide(_)
@@ -369,6 +374,14 @@ impl Command {
                 put_bytes(&mut out, owner.as_str().as_bytes());
                 put_audit_info(&mut out, audit_info);
             }
+            Self::Loss(command) => {
+                assert!(
+                    command.is_within_limits(),
+                    "cannot encode a command that replicas could not decode"
+                );
+                out.put_u8(TAG_LOSS);
+                codec::append(command, &mut out);
+            }
         }
         out.freeze()
     }
@@ -420,7 +433,11 @@ impl Command {
                 };
                 Self::ChangeMembers(change, reader.audit_info()?)
             }
-            TAG_LOCKS => Self::Locks(reader.change()?),
+            TAG_LOCKS => {
+                let is_valid = |change: &LockCommand| change.check().is_ok();
+                Self::Locks(reader.rest("change of leases, locks or values", is_valid)?)
+            }
+            TAG_LOSS => Self::Loss(reader.rest("command about a loss", LossCommand::is_within_limits)?),
             TAG_END_RESTORE => Self::EndRestore(reader.audit_info()?),
             TAG_COMMIT_LOST => Self::CommitLost(reader.gtid()?, reader.branches()?, reader.audit_info()?),
             TAG_RAISE_VERSION => Self::RaiseVersion(ProtocolVersion(reader.u32()?)),
@@ -770,15 +787,16 @@ impl<'a> CommandReader<'a> {
         })
     }
 
-    /// Decodes the remaining bytes as a lock command, accepting only the canonical encoding.
-    fn change(&mut self) -> Result<LockCommand, CommandError> {
-        const WHAT: CommandError = CommandError::Malformed {
-            what: "change of leases, locks or values",
-        };
+    /// Decodes the remaining bytes with [`codec`], accepting only the canonical encoding of a valid value.
+    fn rest<T: Serialize + Deserialize<'a>>(
+        &mut self,
+        what: &'static str,
+        is_valid: impl Fn(&T) -> bool,
+    ) -> Result<T, CommandError> {
         let rest = core::mem::take(&mut self.0);
-        let change: LockCommand = codec::decode(rest).map_err(|_| WHAT)?;
-        let is_valid = change.check().is_ok() && codec::encode(&change) == *rest;
-        is_valid.then_some(change).ok_or(WHAT)
+        let value = codec::decode(rest).ok();
+        let value = value.filter(|value| is_valid(value) && codec::encode(value) == *rest);
+        value.ok_or(CommandError::Malformed { what })
     }
 
     fn branches(&mut self) -> Result<Vec<BranchRef>, CommandError> {

@@ -27,6 +27,7 @@ pub mod history;
 pub mod ids;
 pub mod limits;
 pub mod locks;
+pub mod loss;
 pub mod message;
 #[cfg(feature = "grpc")]
 pub mod net;

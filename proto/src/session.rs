@@ -10,6 +10,7 @@ use crate::ids::{
     ResourceId, SharedBranchToken, UnixMillis,
 };
 use crate::locks::{self, LockServiceRequest};
+use crate::loss::{HeldOutcome, LossReport, LossVerdicts, PendingLosses, Witness};
 use crate::routing::RoutingHints;
 use crate::text::AuditInfo;
 use alloc::string::String;
@@ -56,7 +57,7 @@ pub struct SharedBranch {
 }
 
 /// The outcome of a global transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Outcome {
     /// Every branch in the commit record takes effect.
     Committed,
@@ -255,6 +256,8 @@ pub enum SessionRequest {
         resource: ResourceId,
         query_id: u64,
     },
+    /// Reports that a database has lost acknowledged commits, and asks about its held branches (T34).
+    Loss(LossReport),
     /// Has no response.
     Progress(Progress),
     /// Updates the wait-for graph (T28). Has no response.
@@ -347,6 +350,7 @@ impl SessionRequest {
             | Self::Acknowledge { .. }
             | Self::Hazard { .. }
             | Self::Proved { .. }
+            | Self::Loss(_)
             | Self::Progress(_)
             | Self::Waiting(_)
             | Self::MessagesDelivered { .. }
@@ -363,10 +367,9 @@ pub enum OperatorAction {
     /// Confirms that the clocks are correct, although they are further ahead of log time than a replica
     /// accepts automatically.
     ConfirmClocks,
-    /// Records as committed a transaction whose outcome was lost in a restore, as evidenced by one of its
-    /// databases.
+    /// Commits the branches that wait after a restore. If the coordinator has lost the outcome, records it as committed.
     CommitLost(Gtid),
-    /// Ends a restore, after the operator has resolved all lost outcomes.
+    /// Ends the restore of the coordinator, and accepts the databases' losses, after the operator has resolved what was waiting.
     EndRestore,
     ChangeMember(MemberAction, ReplicaId),
     /// Assigns a database to this service identity.
@@ -386,6 +389,9 @@ pub enum MemberAction {
     Lead,
 }
 
+/// Stands for a time that is later than now, and not known yet.
+pub const UNKNOWN_TIME: UnixMillis = UnixMillis(u64::MAX);
+
 /// A message from the coordinator to a session: a response, or a request pushed by the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum SessionResponse {
@@ -396,7 +402,14 @@ pub enum SessionResponse {
         /// Number of times the cluster was restored from backup. A lower count identifies the cluster from
         /// before a restore.
         restore_count: u32,
+        /// During a restore: the time before which a transaction cannot commit, because it looks like one whose outcome was
+        /// lost. [`UNKNOWN_TIME`] until the coordinator has established it.
+        lost_up_to: Option<UnixMillis>,
+        /// For those of the offered databases that have one.
+        witnesses: Vec<(ResourceId, Witness)>,
     },
+    /// Response to `Loss`.
+    LossVerdicts(LossVerdicts),
     /// Response to `Decide`, `PrepareAndDecide` and every `Intervene` except a membership change.
     Recorded {
         request: RequestId,
@@ -642,6 +655,8 @@ pub struct InDoubtPage {
     pub inquiries_dropped_count: u64,
     /// Present after a restore until an operator ends it.
     pub restore: Option<PendingRestore>,
+    /// Present while a database has a loss that no operator has released.
+    pub losses: Option<PendingLosses>,
 }
 
 /// A restore that has not been ended: the range of possibly lost outcomes, and the databases that have not
@@ -673,7 +688,7 @@ pub struct InDoubtTransaction {
 /// The reason that a transaction is in doubt.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum InDoubtState {
-    /// Committed, but some branches have not acknowledged.
+    /// Committed, but some branches have not acknowledged. Or aborted, but these branches have committed, and are hazards.
     Unfinished {
         /// Timestamp of the log entry that recorded the outcome.
         recorded_at: UnixMillis,
@@ -692,6 +707,14 @@ pub enum InDoubtState {
         /// lost outcome was a commit.
         committed: Vec<InquiringBranch>,
     },
+    /// Branches or steps wait in a database that has lost commits (T34).
+    Held {
+        outcome: HeldOutcome,
+        /// At least one.
+        branches: Vec<InquiringBranch>,
+        /// Branches that their databases have proven to be committed.
+        committed: Vec<InquiringBranch>,
+    },
 }
 
 /// A prepared branch that has inquired about its outcome.
@@ -700,4 +723,12 @@ pub struct InquiringBranch {
     pub call: CallId,
     pub execution: ExecutionId,
     pub resource: Database,
+}
+
+impl InquiringBranch {
+    /// Returns whether this stands for the transaction's steps in the database, and not for a prepared branch.
+    #[must_use]
+    pub fn is_for_steps(&self, gtid: Gtid) -> bool {
+        gtid.branch(self.call, self.execution) == gtid.placeholder_branch()
+    }
 }

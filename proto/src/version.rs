@@ -1,7 +1,7 @@
 //! The protocol version: a single number that covers peer messages, log commands and persisted state.
 //!
-//! Version 2 is that of release 0.1.0, and version 1 that of earlier builds, which are rejected. Version 3 exists only
-//! in tests of the upgrade mechanism, which configure it as a replica's newest version.
+//! Version 1 is that of early builds, which are rejected. Version 3 adds the detection of a database's lost commits. Tests of the
+//! upgrade mechanism configure a further one as a replica's newest version.
 //!
 //! During a rolling upgrade two binaries run in one cluster, and either may replace the other. A new version
 //! is therefore purely additive:
@@ -27,8 +27,10 @@ impl ProtocolVersion {
     pub const FIRST: Self = Self(2);
     /// The oldest version that this binary can use with its peers.
     pub const OLDEST: Self = Self::FIRST;
+    /// The version that adds the [`loss`](crate::loss) commands and their state.
+    pub const LOSSES: Self = Self(3);
     /// The newest version that this binary supports.
-    pub const NEWEST: Self = Self(2);
+    pub const NEWEST: Self = Self::LOSSES;
 
     #[must_use]
     pub const fn before(self) -> Self {

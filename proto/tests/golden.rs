@@ -17,7 +17,8 @@ use synod_proto::limits::{
     MAX_BRANCHES, MAX_COMMAND_BYTES, MAX_NAME_BYTES, MAX_REQUIRED_LOCKS, MAX_TEXT_BYTES,
 };
 use synod_proto::locks::{ForceRelease, LeaseGrant, LockClaim, LockCommand, LockMode, LockName, PutValue};
-use synod_proto::session::{AbortCause, AbortKind};
+use synod_proto::loss::{LossCommand, LostSpan, Witness};
+use synod_proto::session::{AbortCause, AbortKind, Outcome};
 use synod_proto::text::AuditInfo;
 use synod_proto::version::ProtocolVersion;
 
@@ -241,7 +242,29 @@ fn commands() -> BTreeMap<&'static str, Command> {
         ),
         ("raise version", Command::RaiseVersion(ProtocolVersion(300))),
     ];
-    others.into_iter().chain(locks).collect()
+    others.into_iter().chain(locks).chain(loss_commands()).collect()
+}
+
+fn loss_commands() -> [(&'static str, Command); 4] {
+    let (resource, branch) = (ResourceId([0x22; 16]), gtid().branch(CallId(1), ExecutionId(2)));
+    let (from, up_to) = (UnixMillis(1_000), UnixMillis(2_000));
+    let by = || AuditInfo::new("ann", "compared");
+    let commands = [
+        (
+            "witness",
+            LossCommand::Witness(vec![(resource, Witness { branch, up_to })]),
+        ),
+        (
+            "resolve held",
+            LossCommand::Resolve(gtid(), Outcome::Aborted, by()),
+        ),
+        (
+            "release loss",
+            LossCommand::Release(vec![(resource, LostSpan { from, up_to })], by()),
+        ),
+        ("contradict", LossCommand::Contradict(branch, resource)),
+    ];
+    commands.map(|(name, command)| (name, Command::Loss(command)))
 }
 
 #[test]
@@ -285,9 +308,10 @@ fn every_command_has_a_fixture() {
         Command::RaiseVersion(_) => 12,
         Command::Lead(..) => 13,
         Command::SetOwner(..) => 14,
+        Command::Loss(_) => 15,
     };
     let tags: std::collections::BTreeSet<u8> = commands().values().map(tag).collect();
-    assert!(tags.into_iter().eq(0..=14));
+    assert!(tags.into_iter().eq(0..=15));
 }
 
 /// Returns the fixture's bytes, overwritten at offset `at`.
@@ -306,7 +330,7 @@ fn i13_invalid_commands_are_rejected_with_specific_errors() {
     let limit = |what, max| CommandError::Limit { what, max };
 
     assert_eq!(decode(Bytes::new()), CommandError::Length);
-    assert_eq!(decode(patched("noop", 0, &[15])), unknown("command", 15));
+    assert_eq!(decode(patched("noop", 0, &[16])), unknown("command", 16));
     // An identity is stored in lowercase, and another spelling would be a second encoding.
     assert_eq!(
         decode(patched("set owner", 19, b"B")),

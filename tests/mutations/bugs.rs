@@ -127,6 +127,8 @@ bugs! {
     LostDecidedAgain: "T9", "after a restore, a transaction is committed that the lost log may have decided differently", Scenario("restored-after-a-month");
     ReleasedDespiteProof: "T5", "restore recovery ends while one database has committed a transaction that is in doubt in another", Scenario("restored-with-proofs");
     AbortedBeforeProofs: "T5", "after a restore, a new leader accepts an operator's abort before it has collected the proofs of commits", Scenario("restored-with-proofs");
+    WitnessNotChecked: "T34", "a server that lacks its database's last acknowledged commit finishes its branches", Scenario("server-restored-after-expiry");
+    HeldBranchFollowsRecord: "T34", "a held branch commits because the log has a commit, without a database's proof", Scenario("server-restored");
     AbortWithoutRecordForgotten: "T9", "an outcome is recorded for a transaction that was aborted without a record", Scenario("full-outcome-table");
     AbortsNeedRecords: "T14", "a full outcome table cannot abort the transactions that it rejects", Scenario("full-outcome-table");
     AbortSentBeforeDecided: "T6", "a branch is notified of an abort as soon as it is proposed", Seeds(20);

@@ -170,7 +170,9 @@ async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
         let abort = [
             "txn", "resolve", &gtid_text, "--abort", "--author", "ada", "--reason", "no",
         ];
-        let rejected = run(&[&abort[..], &endpoints].concat()).await;
+        let unconfirmed = run(&[&abort[..], &endpoints].concat()).await;
+        assert!(String::from_utf8_lossy(&unconfirmed.stderr).contains("pass `--yes`"));
+        let rejected = run(&[&abort[..], &endpoints, &["--yes"]].concat()).await;
         let stderr = String::from_utf8_lossy(&rejected.stderr);
         assert_eq!(rejected.status.code(), Some(1), "{stderr}");
         assert!(stderr.contains("has already committed"), "{stderr}");

@@ -128,7 +128,7 @@ impl Action {
             SessionRequest::Voted(_) => Self::Vote,
             SessionRequest::Inquire { .. } => Self::Inquire,
             SessionRequest::Acknowledge { .. } => Self::Acknowledge,
-            SessionRequest::Hazard { .. } => Self::ReportHazard,
+            SessionRequest::Hazard { .. } | SessionRequest::Loss(_) => Self::ReportHazard,
             SessionRequest::Proved { .. } => Self::Prove,
             SessionRequest::Outcome { .. } | SessionRequest::AwaitDelivery { .. } => Self::QueryOutcome,
             SessionRequest::List { .. }

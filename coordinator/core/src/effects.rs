@@ -253,6 +253,8 @@ pub enum Notice {
         branch: synod_proto::ids::BranchId,
         text: alloc::string::String,
     },
+    /// A database has gone back in time.
+    Loss(synod_proto::loss::DatabaseLoss),
     /// A request of this session was denied.
     Denied {
         session: SessionId,

@@ -560,6 +560,12 @@ impl Driver {
                 self.denials
                     .record(Some(identity), denial.action.name(), address, &denial.text);
             }
+            Notice::Loss(loss) => tracing::error!(
+                %replica,
+                database = ?loss.database.to_string(),
+                span = %loss.span,
+                "heuristic hazard: a database has lost commits that it had acknowledged; see `synod restore check`"
+            ),
             Notice::Hazard { branch, text } => {
                 // Escaped, like all text from clients, so that it cannot forge a line of the log.
                 tracing::warn!(%replica, %branch, ?text, "heuristic hazard: a participant's database lost a branch or completed it unilaterally");

@@ -203,6 +203,8 @@ mod tests {
             request: RequestId(request),
             cluster_id: ClusterId([1; 16]),
             restore_count: 0,
+            lost_up_to: None,
+            witnesses: Vec::new(),
         };
         let watermark = SessionResponse::Watermark {
             resource: ResourceId([2; 16]),

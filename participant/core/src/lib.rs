@@ -14,6 +14,7 @@
 //! | [`step`] | 2 work, 5 delivery | TCC and saga steps: their ids, and which to cancel |
 //! | [`session`] | 4 outcome, 5 delivery | the coordinator session: requests, inquiries, acknowledgements |
 //! | [`store`] | 3 prepare, 5 delivery | the results that a resource manager returns |
+//! | [`loss`] | 5 delivery | decides whether a database's server has lost acknowledged commits |
 //! | [`relay`] | 6 relay | decides which outbox messages are read, sent and retried, and by which process |
 //! | [`inbox`] | 7 inbox | groups deliveries into transactions, and checks them against the horizon |
 //!
@@ -33,6 +34,7 @@ pub mod branch;
 pub mod call_context;
 pub mod gate;
 pub mod inbox;
+pub mod loss;
 pub mod relay;
 pub mod scope;
 pub mod session;

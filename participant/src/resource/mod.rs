@@ -5,8 +5,8 @@
 //! [`redb`](crate::stores::redb) is the embedded store; `postgres` and `mysql` are enabled by the
 //! `postgres` and `mysql` features.
 //!
-//! The trait covers transactions only. The [outbox](crate::outbox) and [inbox](crate::inbox) are available
-//! only with the built-in stores.
+//! The trait covers transactions only. The [outbox](crate::outbox), the [inbox](crate::inbox) and the detection of
+//! a database that has gone back in time are available only with the built-in stores.
 
 mod waits;
 
@@ -19,7 +19,9 @@ use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, ResourceId};
 
 pub use crate::error::{ResourceError, RetryAdvice};
 #[doc(hidden)]
-pub use crate::gate::{AddressDigest, Gate};
+pub use crate::gate::Gate;
+#[doc(hidden)]
+pub use crate::ledger::Ledger;
 #[doc(hidden)]
 pub use crate::task_lease::TaskLease;
 pub use synod_participant_core::store::{
@@ -342,13 +344,10 @@ pub trait ResourceManager: Send + Sync + 'static {
         Gate::default()
     }
 
-    /// Returns the addresses through which a coordinator last accepted a built-in store, and replaces them if others are given.
+    /// Returns what a built-in store keeps about its coordinator's addresses and its lost commits.
     #[doc(hidden)]
-    fn exchange_addresses(
-        &self,
-        _accepted: Option<AddressDigest>,
-    ) -> impl Future<Output = Result<Option<AddressDigest>, ResourceError>> + Send {
-        async { Ok(None) }
+    fn ledger(&self) -> Option<Ledger> {
+        None
     }
 
     /// Connects a built-in store to the deadlock detector.

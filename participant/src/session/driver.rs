@@ -1,36 +1,23 @@
 //! The session driver: the task that owns the stream and the clock, steps the core and executes its effects.
 
-use super::attachments::Attachments;
-use super::handle::{SessionOptions, unpoisoned};
+use super::handle::SessionOptions;
 use super::logging::NoticeLog;
-use super::recorder::MetricsRecorder;
-use super::resource::ErasedResource;
-use super::retry_budget::RetryBudget;
-use super::shared_branch::SharedBranchRegistry;
+use super::state::SharedSessionState;
+use super::store_calls::StoreCalls;
 use super::stream::{self, RequestQueue};
-use super::waiters::WaiterRegistry;
-use crate::error::AttachError;
-use crate::gate::{AddressDigest, Standing, digest_of};
-use crate::pruning::Pruner;
-use crate::random::{random_id, random_u64};
-use crate::resource::{InDoubtBranch, ResourceError, Watermark};
-use crate::task_lease::{SHORT_TTL, new_holder_name};
-use crate::trace::PrepareSpans;
+use crate::gate::Standing;
 use std::collections::BTreeMap;
-use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 use synod_participant_core::session::{
-    CallerReply, CallerRequest, ConnectionId, RequestTicket, Session, SessionConfig, SessionEffect,
-    SessionInput, SessionNotice, UnfinishedBranch,
+    CallerReply, CallerRequest, ConnectionId, RequestTicket, SessionConfig, SessionEffect, SessionInput,
+    SessionNotice, UnfinishedBranch,
 };
 use synod_proto::database::Database;
-use synod_proto::environment::Clocks;
-use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId};
+use synod_proto::ids::{BranchId, ClusterId, ResourceId};
 use synod_proto::net::Connector;
-use synod_proto::session::{Outcome, Rejection};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use synod_proto::session::Rejection;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -43,9 +30,6 @@ const MAX_QUEUED_EVENTS: usize = 64;
 
 /// Time that a closing session waits for in-progress commits and rollbacks, so that a hung store cannot block it.
 const FINISH_GRACE: Duration = Duration::from_secs(5);
-
-/// Delay before retrying to bind a new database.
-pub(super) const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Time that a shutdown waits for the last acknowledgements to be sent.
 const FLUSH_GRACE: Duration = Duration::from_secs(1);
@@ -81,78 +65,6 @@ pub(super) enum SessionCommand {
     },
 }
 
-/// State that handles read directly, without a round trip to the driver.
-pub(super) struct SharedSessionState {
-    pub(super) instance: InstanceId,
-    /// Of the configured addresses. `None` in a tool, whose addresses are not those of a database's service.
-    pub(super) addresses: Option<AddressDigest>,
-    /// Only the driver steps the core; handles inspect it.
-    core: Mutex<Session>,
-    attachments: Mutex<Attachments>,
-    pub(super) clocks: Arc<Clocks>,
-    ticket_count: AtomicU64,
-    pub(super) prepare_spans: PrepareSpans,
-    /// Notified when a coordinator outage begins.
-    pub(super) outage_began: Notify,
-    pub(super) shared_branches: SharedBranchRegistry,
-    pub(super) waiters: WaiterRegistry,
-    pub(super) retry_budget: RetryBudget,
-    pub(super) recorder: MetricsRecorder,
-    /// Of each database's commit markers.
-    pruners: Mutex<BTreeMap<ResourceId, Arc<Pruner>>>,
-}
-
-impl SharedSessionState {
-    pub(super) fn core(&self) -> MutexGuard<'_, Session> {
-        unpoisoned(self.core.lock())
-    }
-
-    pub(super) fn ticket(&self) -> RequestTicket {
-        RequestTicket(self.ticket_count.fetch_add(1, Ordering::Relaxed))
-    }
-
-    pub(super) fn attachments(&self) -> MutexGuard<'_, Attachments> {
-        unpoisoned(self.attachments.lock())
-    }
-
-    /// Returns whether the coordinator has accepted every registered database. The core alone cannot tell, because it
-    /// learns of a new database only once that is bound.
-    pub(super) fn are_all_attached(&self) -> bool {
-        self.attachments().ids().all(|id| self.core().is_attached(id))
-    }
-
-    /// Returns a database's id and display name.
-    fn database(&self, id: ResourceId) -> Database {
-        let name = self.resource(id).map(|store| store.database_name());
-        let name = name.unwrap_or_default();
-        Database { id, name }
-    }
-
-    /// Notes that a database belongs to the coordinator `found`, whereas this process has reached `expected`.
-    fn on_foreign_coordinator(&self, id: ResourceId, expected: ClusterId, found: ClusterId) -> AttachError {
-        let error = AttachError::ForeignClusterId {
-            database: self.database(id),
-            expected,
-            found,
-        };
-        self.attachments()
-            .update_standing(id, |standing| standing.on_foreign_coordinator(error.to_string()));
-        error
-    }
-
-    pub(super) fn pruner(&self, id: ResourceId) -> Arc<Pruner> {
-        unpoisoned(self.pruners.lock()).entry(id).or_default().clone()
-    }
-
-    pub(super) fn resource(&self, id: ResourceId) -> Option<Arc<dyn ErasedResource>> {
-        self.attachments().get(id)
-    }
-
-    pub(super) fn resource_ids(&self) -> Vec<ResourceId> {
-        self.attachments().ids().collect()
-    }
-}
-
 type SessionChannels = (
     mpsc::UnboundedSender<SessionCommand>,
     Arc<SharedSessionState>,
@@ -173,28 +85,12 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
     let (events, event_receiver) = mpsc::channel(MAX_QUEUED_EVENTS);
     let (results, result_receiver) = mpsc::unbounded_channel();
     let (connected, connected_receiver) = watch::channel(None);
-    let clocks = Arc::new(Clocks::new(clock));
-    let instance = InstanceId(random_id());
-    let shared = Arc::new(SharedSessionState {
-        instance,
-        addresses: (!config.is_tool).then(|| digest_of(&config.addresses)),
-        core: Mutex::new(Session::new(config, instance, random_u64())),
-        attachments: Mutex::default(),
-        shared_branches: SharedBranchRegistry::new(
-            instance,
-            results.clone(),
-            clocks.clone(),
-            shared_branch_idle_timeout,
-        ),
-        clocks,
-        ticket_count: AtomicU64::new(1),
-        prepare_spans: PrepareSpans::default(),
-        outage_began: Notify::new(),
-        waiters: WaiterRegistry::default(),
-        retry_budget: RetryBudget::default(),
-        recorder: MetricsRecorder::new(),
-        pruners: Mutex::default(),
-    });
+    let shared = Arc::new(SharedSessionState::new(
+        config,
+        clock,
+        results.clone(),
+        shared_branch_idle_timeout,
+    ));
     let driver = SessionDriver {
         shared: shared.clone(),
         connector,
@@ -202,10 +98,9 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
         event_receiver,
         events,
         result_receiver,
-        results,
+        stores: StoreCalls::new(shared.clone(), results),
         connected,
         notice_log: NoticeLog::default(),
-        lease_holder: new_holder_name(),
         stream: None,
         probe: None,
         responders: BTreeMap::new(),
@@ -251,11 +146,9 @@ struct SessionDriver {
     events: mpsc::Sender<Vec<SessionInput>>,
     /// Results of store operations, and votes of shared branches.
     result_receiver: mpsc::UnboundedReceiver<SessionInput>,
-    results: mpsc::UnboundedSender<SessionInput>,
+    stores: StoreCalls,
     connected: watch::Sender<Option<ClusterId>>,
     notice_log: NoticeLog,
-    /// This session's name in the leases of its databases.
-    lease_holder: String,
     stream: Option<ActiveStream>,
     probe: Option<ActiveStream>,
     responders: BTreeMap<RequestTicket, oneshot::Sender<CallerReply>>,
@@ -353,10 +246,7 @@ impl SessionDriver {
             } => {
                 self.attaching.entry(resource.id).or_default().push(attached);
                 if is_bound {
-                    inputs.push(SessionInput::Attach {
-                        resource,
-                        restore_count,
-                    });
+                    inputs.push(self.shared.attach_input(resource, restore_count));
                 } else {
                     self.unbound.push((resource, restore_count));
                     self.bind_new_databases();
@@ -443,11 +333,19 @@ impl SessionDriver {
                     let _caller_is_gone = responder.send(reply);
                 }
             }
+            SessionEffect::Inspect {
+                resource,
+                server,
+                inspection,
+            } => self.stores.inspect(resource, server, inspection),
             SessionEffect::Finish {
                 branch,
                 resource,
                 outcome,
-            } => self.finish(branch, resource, outcome),
+            } => {
+                // A database that is being detached is no longer there.
+                self.finishing_count += usize::from(self.stores.finish(branch, resource, outcome));
+            }
             SessionEffect::Prepare {
                 branch,
                 resource,
@@ -463,24 +361,26 @@ impl SessionDriver {
                 }
             }
             SessionEffect::FailVictim { branch, cycle } => self.shared.waiters.fail_victim(branch, &cycle),
-            SessionEffect::List { resource, is_routine } => self.list(resource, is_routine),
-            SessionEffect::Forget { resource, watermark } => self.forget(resource, watermark),
+            SessionEffect::List { resource, is_routine } => self.stores.list(resource, is_routine),
+            SessionEffect::Forget { resource, watermark } => self.stores.forget(resource, watermark),
             SessionEffect::Prove {
                 resource,
                 query_id: query,
                 gtids,
-            } => self.prove(resource, query, gtids),
+            } => self.stores.prove(resource, query, gtids),
             SessionEffect::RecordRestore {
                 resource,
                 restore_count,
-            } => self.record_restore_count(resource, restore_count),
+            } => self.stores.record_restore_count(resource, restore_count),
             SessionEffect::Ready(cluster_id) => {
                 self.connected.send_replace(Some(cluster_id));
                 self.bind_new_databases();
                 self.notice_log.connected(cluster_id);
             }
             SessionEffect::Attached { resource } => {
-                self.on_accepted(resource);
+                let accept = |standing: &mut _| *standing = Standing::Accepted;
+                self.shared.attachments().update_standing(resource, accept);
+                self.stores.record_addresses(resource);
                 self.complete_attach(resource, &Ok(()));
             }
             SessionEffect::AttachmentRejected { resource, rejection } => {
@@ -541,160 +441,14 @@ impl SessionDriver {
             return;
         };
         for (resource, restore_count) in self.unbound.drain(..) {
-            let Some(store) = self.shared.resource(resource.id) else {
-                continue;
-            };
-            let (shared, results) = (self.shared.clone(), self.results.clone());
-            tokio::spawn(async move {
-                while let Err(error) = store.identity_bound_to(Some(cluster_id)).await {
-                    if let ResourceError::ForeignClusterId { expected, found } = error {
-                        // `attach` has already returned, so the error can only be logged.
-                        let error = shared.on_foreign_coordinator(resource.id, expected, found);
-                        tracing::error!(%error, "an attached database cannot take part in transactions");
-                        return;
-                    }
-                    tracing::warn!(database = %resource, %error, "failed to bind the new database to the coordinator; retrying");
-                    tokio::time::sleep(BIND_RETRY_DELAY).await;
-                    if results.is_closed() || shared.resource(resource.id).is_none() {
-                        return;
-                    }
-                }
-                if shared.resource(resource.id).is_some() {
-                    let _driver_is_gone = results.send(SessionInput::Attach {
-                        resource,
-                        restore_count,
-                    });
-                }
-            });
+            self.stores.bind(resource, restore_count, cluster_id);
         }
-    }
-
-    /// Opens the database's gate, and lets the next process with these addresses act at once (T33).
-    fn on_accepted(&self, resource: ResourceId) {
-        let accept = |standing: &mut _| *standing = Standing::Accepted;
-        self.shared.attachments().update_standing(resource, accept);
-        let Some(addresses) = self.shared.addresses else {
-            return;
-        };
-        let database = self.shared.database(resource);
-        self.spawn_store_call(resource, move |store| async move {
-            if let Err(error) = store.recorded_addresses(Some(addresses)).await {
-                tracing::warn!(%database, %error, "cannot record the coordinator's addresses in the database; after the next \
-                     start, its messages wait until the coordinator responds");
-            }
-            None
-        });
     }
 
     fn complete_attach(&mut self, resource: ResourceId, result: &Result<(), Rejection>) {
         for waiting in self.attaching.remove(&resource).into_iter().flatten() {
             let _caller_is_gone = waiting.send(result.clone());
         }
-    }
-
-    /// Runs a store operation in its own task, so that a slow store does not delay other branches and the
-    /// operation cannot be cancelled partway.
-    fn spawn_store_call<Fut>(&self, resource: ResourceId, call: impl FnOnce(Arc<dyn ErasedResource>) -> Fut)
-    where
-        Fut: Future<Output = Option<SessionInput>> + Send + 'static,
-    {
-        let Some(store) = self.shared.resource(resource) else {
-            return;
-        };
-        let (operation, results) = (call(store), self.results.clone());
-        tokio::spawn(async move {
-            if let Some(input) = operation.await {
-                let _driver_is_gone = results.send(input);
-            }
-        });
-    }
-
-    fn finish(&mut self, branch: BranchId, resource: ResourceId, outcome: Outcome) {
-        // A database that is being detached is no longer there.
-        self.finishing_count += usize::from(self.shared.resource(resource).is_some());
-        let shared = self.shared.clone();
-        let database = fmt::from_fn(|f| write!(f, "{}", self.shared.database(resource).name));
-        let span = shared.prepare_spans.start_delivery(branch, &database, outcome);
-        self.spawn_store_call(resource, move |store| async move {
-            let finishing = crate::panic::catch(span.run(store.finish(branch, outcome)));
-            let panicked = |_| Err("the resource manager panicked".to_owned());
-            let finished = finishing.await.unwrap_or_else(panicked);
-            if finished.is_ok() {
-                shared.prepare_spans.remove(branch);
-            }
-            Some(SessionInput::Finished {
-                branch,
-                outcome,
-                finished,
-            })
-        });
-    }
-
-    fn list(&self, resource: ResourceId, is_routine: bool) {
-        let (shared, holder) = (self.shared.clone(), self.lease_holder.clone());
-        self.spawn_store_call(resource, move |store| async move {
-            let lease = store.listing_lease().held_as(&holder);
-            if is_routine && !lease.is_due().await {
-                return Some(SessionInput::ListingSkipped { resource });
-            }
-            let began_at = Instant::now();
-            let until = shared.clocks.now().wall.plus(SHORT_TTL.as_secs() * 1000);
-            let branches = list_in_doubt(resource, store).await;
-            if let Some(listed) = &branches
-                && is_routine
-                && shared.core().may_list_for_others(resource, listed, until)
-            {
-                lease.renew(began_at);
-            }
-            Some(SessionInput::Listed { resource, branches })
-        });
-    }
-
-    fn forget(&self, resource: ResourceId, watermark: Watermark) {
-        let pruner = self.shared.pruner(resource);
-        self.spawn_store_call(resource, move |store| async move {
-            match pruner.run(store.forget_below(watermark)).await? {
-                Ok(count) => tracing::debug!(%resource, count, "deleted commit markers below the watermark"),
-                // The coordinator resends the watermark. Until then, the rows only use disk space.
-                Err(error) => {
-                    tracing::warn!(%resource, %error, "failed to delete commit markers below the watermark");
-                }
-            }
-            None
-        });
-    }
-
-    fn prove(&self, resource: ResourceId, query: u64, gtids: Vec<Gtid>) {
-        self.spawn_store_call(resource, move |store| async move {
-            let proven = store.committed_branches(gtids).await.inspect_err(|error| {
-                tracing::warn!(%resource, %error, "failed to query the store for committed branches; the coordinator will retry");
-            });
-            Some(SessionInput::Proved {
-                resource,
-                query_id: query,
-                branches: proven.ok()?,
-            })
-        });
-    }
-
-    fn record_restore_count(&self, resource: ResourceId, restore_count: u32) {
-        let database = self.shared.database(resource);
-        self.spawn_store_call(resource, move |store| async move {
-            match store.raise_restore_count(restore_count).await {
-                Ok(restore_count) => {
-                    tracing::info!(%database, restore_count, "recorded in the database that the coordinator was restored from a backup");
-                    Some(SessionInput::RestoreRecorded {
-                        resource,
-                        restore_count,
-                    })
-                }
-                Err(error) => {
-                    tracing::warn!(%database, %error, "failed to record that the coordinator was restored from a backup; this \
-                         service waits until that succeeds");
-                    None
-                }
-            }
-        });
     }
 
     /// Logs the branches that remain, flushes the queued requests and closes the stream.
@@ -732,20 +486,6 @@ impl SessionDriver {
         }
         for done in self.awaiting_exit.drain(..) {
             let _caller_is_gone = done.send(());
-        }
-    }
-}
-
-async fn list_in_doubt(resource: ResourceId, store: Arc<dyn ErasedResource>) -> Option<Vec<InDoubtBranch>> {
-    match crate::panic::catch(store.list()).await {
-        Ok(Ok(branches)) => Some(branches),
-        Ok(Err(error)) => {
-            tracing::warn!(%resource, %error, "failed to list the store's prepared branches; retrying");
-            None
-        }
-        Err(_panic) => {
-            tracing::error!(%resource, "the resource manager panicked while listing its prepared branches");
-            None
         }
     }
 }

@@ -2,11 +2,12 @@
 //! responses; it makes no protocol decisions.
 
 use super::attachments::{AttachOptions, AttachmentOwner};
-use super::driver::{self, SessionCommand, SharedSessionState};
+use super::driver::{self, SessionCommand};
 use super::recorder::{MetricsRecorder, Timer};
 use super::resource::ErasedResource;
 use super::retry_budget::RetryBudget;
 use super::shared_branch::SharedBranchRegistry;
+use super::state::SharedSessionState;
 use super::waiters::WaiterRegistry;
 use crate::error::{AttachError, ConnectError};
 use crate::random::fill_random;
@@ -15,6 +16,7 @@ use crate::trace::PrepareSpans;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
+use synod_participant_core::loss::Clearance;
 use synod_participant_core::session::{
     CallerReply, CallerRequest, CoordinatorOutage, RequestError, RequestTicket, SessionConfig, SessionInput,
 };
@@ -246,6 +248,16 @@ impl SessionHandle {
         self.shared.core().outage()
     }
 
+    /// Returns whether a transaction that begins at this time must be rejected, because the coordinator has just been restored.
+    pub(crate) fn is_in_lost_range(&self, began_at: UnixMillis) -> bool {
+        self.shared.core().is_in_lost_range(began_at)
+    }
+
+    /// Returns what may be finished in the database, or `None` until its current server has been inspected.
+    pub(crate) fn clearance(&self, resource: ResourceId) -> Option<Clearance> {
+        self.shared.core().clearance(resource).cloned()
+    }
+
     /// Waits until there is a coordinator outage.
     pub(crate) async fn await_outage(&self) -> CoordinatorOutage {
         loop {
@@ -292,8 +304,8 @@ impl SessionHandle {
         let mut restore_count = 0;
         if let Some(found) = identity.cluster_id {
             let gate = store.shared_gate();
-            if let Some(configured) = self.shared.addresses {
-                let recorded = store.recorded_addresses(None).await?;
+            if let (Some(configured), Some(ledger)) = (self.shared.addresses, store.shared_ledger()) {
+                let recorded = ledger.addresses().await?;
                 gate.update(|standing| standing.on_attaching(recorded, configured));
             }
             if !is_deferred {

@@ -85,6 +85,25 @@ fn write(notice: &SessionNotice, database: impl Fn(ResourceId) -> Database) {
                 false => tracing::info!(%branch, %database, error = %text, "{message}"),
             }
         }
+        SessionNotice::InspectionFailed {
+            resource,
+            text,
+            attempt_count,
+        } => {
+            let (database, message) = (
+                database(*resource),
+                "cannot check the database for lost commits; retrying",
+            );
+            match *attempt_count > MAX_ROUTINE_ATTEMPTS {
+                true => tracing::warn!(%database, error = %text, "{message}"),
+                false => tracing::info!(%database, error = %text, "{message}"),
+            }
+        }
+        SessionNotice::Loss { resource, span } => {
+            let database = database(*resource);
+            tracing::error!(%database, %span, "HAZARD: the database has lost commits that it had acknowledged, through a restore \
+                 or a failover; its older prepared branches and steps wait for an operator; run `synod restore check`");
+        }
         SessionNotice::LongInDoubt {
             resource,
             branch,

@@ -8,6 +8,8 @@
 //! | `handle.rs` | the interface to the rest of the library |
 //! | `branch_outcome.rs` | the wait for the commit of a handler's branches |
 //! | `driver.rs` | the task that steps the core and executes its effects |
+//! | `store_calls.rs` | the effects on databases |
+//! | `state.rs` | what the driver shares with the handles |
 //! | `shared_branch.rs` | this process's shared branches, between their calls |
 //! | `waiters.rs` | the scopes that the deadlock detector can choose as victims |
 //! | `retry_budget.rs` | the limit on retries under overload |
@@ -27,6 +29,8 @@ mod recorder;
 mod resource;
 mod retry_budget;
 mod shared_branch;
+mod state;
+mod store_calls;
 mod stream;
 mod waiters;
 

@@ -2,8 +2,7 @@
 
 use crate::error::text::error_message;
 use crate::resource::{
-    AddressDigest, FinishResult, Gate, InDoubtBranch, ResourceError, ResourceIdentity, ResourceManager,
-    Watermark,
+    FinishResult, Gate, InDoubtBranch, Ledger, ResourceError, ResourceIdentity, ResourceManager, Watermark,
 };
 use crate::task_lease::{SHORT_TTL, TaskLease};
 use futures::future::BoxFuture;
@@ -46,11 +45,8 @@ pub(crate) trait ErasedResource: Send + Sync + 'static {
     /// See [`ResourceManager::gate`].
     fn shared_gate(&self) -> Gate;
 
-    /// See [`ResourceManager::exchange_addresses`].
-    fn recorded_addresses(
-        &self,
-        accepted: Option<AddressDigest>,
-    ) -> BoxFuture<'_, Result<Option<AddressDigest>, ResourceError>>;
+    /// See [`ResourceManager::ledger`].
+    fn shared_ledger(&self) -> Option<Ledger>;
 }
 
 impl<R: ResourceManager> ErasedResource for R {
@@ -103,10 +99,7 @@ impl<R: ResourceManager> ErasedResource for R {
         self.gate()
     }
 
-    fn recorded_addresses(
-        &self,
-        accepted: Option<AddressDigest>,
-    ) -> BoxFuture<'_, Result<Option<AddressDigest>, ResourceError>> {
-        Box::pin(self.exchange_addresses(accepted))
+    fn shared_ledger(&self) -> Option<Ledger> {
+        self.ledger()
     }
 }

@@ -1,7 +1,8 @@
 //! The background task that cancels the steps of transactions that did not commit.
 //!
 //! It learns no outcome from the coordinator. Once a process has released a step, the intent is missing if the branch
-//! committed, locked if it is in doubt, and otherwise left to be cancelled.
+//! committed, locked if it is in doubt, and otherwise left to be cancelled. That does not hold for the old intents of a
+//! database that has lost commits, which wait for a verdict (T34).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -9,13 +10,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
+use synod_participant_core::loss::Clearance;
 use synod_participant_core::step::{StepId, plan_cancellations};
 use synod_proto::ids::UnixMillis;
+use synod_proto::session::Outcome;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::store::StepStore;
 use super::{dispatch, intents};
+use crate::ledger::on_server;
 use crate::outbox::store::STEPS_CONSUMER;
 use crate::outbox::{DeadLetterPolicy, Relay};
 use crate::resource::ResourceError;
@@ -74,8 +78,17 @@ impl<S: StepStore> Canceller<S> {
                 _ = timeout(STANDBY_INTERVAL, self.on_release.notified()).await;
                 continue;
             }
+            let Some(clearance) = self
+                .database
+                .participant()
+                .session()
+                .clearance(self.database.id())
+            else {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            };
             let started_at = Instant::now();
-            let result = self.cancel_steps().await;
+            let result = on_server(clearance.server, self.cancel_steps(&clearance)).await;
             if let Ok(earliest) = result {
                 lease.renew_with(
                     started_at,
@@ -106,7 +119,7 @@ impl<S: StepStore> Canceller<S> {
     }
 
     /// Returns the earliest deadline of the intents that it found.
-    async fn cancel_steps(&self) -> Result<Option<UnixMillis>, ResourceError> {
+    async fn cancel_steps(&self, clearance: &Clearance) -> Result<Option<UnixMillis>, ResourceError> {
         // Copied first, so that a step that is missing from the list has ended, and was not merely inserted later.
         let mut released = self.released().clone();
         let intents = self.database.list_intents(&self.topic, None).await?;
@@ -115,6 +128,11 @@ impl<S: StepStore> Canceller<S> {
             released.remove(&intent.id);
         }
         self.released().retain(|id| !released.contains(id));
+        let outcome = |id: &StepId| clearance.outcome_of_open_steps(id.branch.gtid);
+        for id in plan.iter().filter(|id| outcome(id) == Some(Outcome::Committed)) {
+            intents::discard(&*self.database, *id).await?;
+        }
+        plan.retain(|id| outcome(id) == Some(Outcome::Aborted));
         intents::remove_waiting(&*self.database, &self.topic_of(""), self.policy, &mut plan).await?;
         let deadlines = BTreeMap::from_iter(intents.iter().map(|intent| (intent.id, intent.deadline)));
         let results = stream::iter(plan).map(|id| self.cancel(id, deadlines[&id]));

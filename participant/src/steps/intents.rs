@@ -1,5 +1,5 @@
-//! The two ways in which an intent ends: it is replaced by a confirm message in a branch, or by a cancel message in a
-//! local transaction.
+//! The ways in which an intent ends: it is replaced by a confirm message in a branch, or by a cancel message in a
+//! local transaction. After a loss of commits, an operator may also have it discarded.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -97,6 +97,17 @@ pub async fn cancel<S: StepStore>(
     }
     S::commit_local(tx).await?;
     Ok(topic)
+}
+
+/// Deletes the intent of a step whose commit the database has lost, unless it is locked or missing.
+pub(super) async fn discard<S: StepStore>(store: &S, id: StepId) -> Result<(), ResourceError> {
+    let mut tx = store.begin_local_within(CANCEL_TIMEOUT).await?;
+    let was_open = store.take_intent(&mut tx, id).await?.is_some();
+    S::commit_local(tx).await?;
+    if was_open {
+        tracing::warn!(step = %id, "an operator has declared the step committed; it is neither cancelled nor confirmed again");
+    }
+    Ok(())
 }
 
 fn cancel_key(id: &StepId) -> Bytes {

@@ -58,7 +58,3 @@ fn check_cluster_id(found: Option<ClusterId>, expected: ClusterId) -> Result<(),
 /// Reserved lock name under which the coordinator's restore count is stored as a fencing token. No real lock
 /// has this name.
 const RESTORE_COUNT_KEY: &str = "";
-
-/// Reserved lock name under which the digest of the coordinator's addresses is stored. Like the fencing tokens, it belongs to
-/// the coordinator, so a rebind resets it to 0, and a copy loses it.
-const ADDRESSES_KEY: &str = "\0addresses";

@@ -93,11 +93,18 @@ impl TransactionOptions {
 }
 
 impl Participant {
-    /// Fails during a coordinator outage or a shutdown, when new work would only hold locks.
+    /// Fails during a coordinator outage, just after its restore, or during a shutdown, when new work would only hold locks.
     pub(crate) fn check_available(&self) -> Result<(), Error> {
         if self.session().is_shutting_down() {
             return Err(Error::Unavailable(
                 "this process is shutting down its session".into(),
+            ));
+        }
+        if self.session().is_in_lost_range(self.session().now()) {
+            return Err(Error::Unavailable(
+                "it has just been restored from a backup, and accepts new transactions a few seconds after its replicas agree \
+                 on the time; check `synod status`"
+                    .into(),
             ));
         }
         let outage = self.session().outage();

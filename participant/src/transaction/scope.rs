@@ -143,9 +143,8 @@ impl Scope {
         is_read_only: bool,
     ) -> Arc<Self> {
         let session = participant.session();
-        let cluster_id = session
-            .cluster_id()
-            .filter(|_| is_read_only || session.outage().is_none());
+        let can_commit = session.outage().is_none() && !session.is_in_lost_range(gtid.began_at());
+        let cluster_id = session.cluster_id().filter(|_| is_read_only || can_commit);
         let mut core = TransactionScope::for_initiator(cluster_id, gtid, deadline, random_u64());
         core.set_route_name("the initiator");
         if is_read_only {

@@ -146,6 +146,8 @@ impl TestCoordinatorState {
                     request,
                     cluster_id: self.cluster_id,
                     restore_count: 0,
+                    lost_up_to: None,
+                    witnesses: Vec::new(),
                 };
                 send_response(&sender, attached);
                 let gtids: Vec<Gtid> = self.records.keys().copied().collect();
@@ -201,6 +203,7 @@ impl TestCoordinatorState {
                 panic!("shared branches are tested with a real coordinator")
             }
             SessionRequest::Proved { .. }
+            | SessionRequest::Loss(_)
             | SessionRequest::Progress(_)
             | SessionRequest::Waiting(_)
             | SessionRequest::MessagesDelivered { .. }

@@ -13,7 +13,7 @@ pub struct SessionRequests {
 pub struct SessionRequest {
     #[prost(
         oneof = "session_request::Request",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"
     )]
     pub request: ::core::option::Option<session_request::Request>,
 }
@@ -47,6 +47,8 @@ pub mod session_request {
         Progress(super::Progress),
         #[prost(message, tag = "13")]
         MessagesDelivered(super::MessagesDelivered),
+        #[prost(message, tag = "14")]
+        Loss(super::LossReport),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -65,7 +67,7 @@ pub struct SessionResponses {
 pub struct SessionResponse {
     #[prost(
         oneof = "session_response::Response",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"
     )]
     pub response: ::core::option::Option<session_response::Response>,
 }
@@ -99,6 +101,8 @@ pub mod session_response {
         InitiatorLost(super::InitiatorLost),
         #[prost(message, tag = "13")]
         Deadlock(super::Deadlock),
+        #[prost(message, tag = "14")]
+        LossVerdicts(super::LossVerdicts),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -397,7 +401,7 @@ pub struct LockServiceResponse {
     #[prost(bytes = "bytes", tag = "2")]
     pub body: ::prost::bytes::Bytes,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Attached {
     #[prost(uint64, tag = "1")]
     pub request: u64,
@@ -410,6 +414,65 @@ pub struct Attached {
     /// Addresses (host:port) of all current replicas, including any that the client was not configured with.
     #[prost(string, repeated, tag = "4")]
     pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// During a restore: a transaction that begins before this time cannot commit. All bits are set until the time is known.
+    #[prost(uint64, optional, tag = "5")]
+    pub lost_up_to_unix_ms: ::core::option::Option<u64>,
+    /// For those of the offered databases that have one.
+    #[prost(message, repeated, tag = "6")]
+    pub witnesses: ::prost::alloc::vec::Vec<Witness>,
+}
+/// The branch that a database has acknowledged last. A server that lacks its commit marker, and has not pruned it, has gone
+/// back in time.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Witness {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub resource: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "2")]
+    pub branch: ::core::option::Option<BranchId>,
+    /// No transaction that the database has acknowledged began later.
+    #[prost(uint64, tag = "3")]
+    pub up_to_unix_ms: u64,
+}
+/// The time in which a database has lost commits.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LostSpan {
+    /// 0 if the database has no earlier transaction.
+    #[prost(uint64, tag = "1")]
+    pub from_unix_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub up_to_unix_ms: u64,
+}
+/// Reports a database that lacks its witness. It is repeated until the response says that the loss is released.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LossReport {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub resource: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "2")]
+    pub span: ::core::option::Option<LostSpan>,
+    /// The prepared branches that wait for a verdict; at most 1024. One with all bits of the call and the execution set stands
+    /// for the transaction's steps.
+    #[prost(message, repeated, tag = "3")]
+    pub held: ::prost::alloc::vec::Vec<BranchId>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LossVerdicts {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub resource: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "2")]
+    pub span: ::core::option::Option<LostSpan>,
+    /// For those held branches that need not wait any longer.
+    #[prost(message, repeated, tag = "3")]
+    pub verdicts: ::prost::alloc::vec::Vec<Verdict>,
+    /// Whether an operator has accepted the loss.
+    #[prost(bool, tag = "4")]
+    pub released: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Verdict {
+    #[prost(message, optional, tag = "1")]
+    pub branch: ::core::option::Option<BranchId>,
+    #[prost(enumeration = "Outcome", tag = "2")]
+    pub outcome: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Recorded {
@@ -826,10 +889,10 @@ pub struct DatabaseStatus {
     /// Number of sessions that serve the database.
     #[prost(uint64, tag = "3")]
     pub session_count: u64,
-    /// Number of committed branches that the database has not acknowledged. `hazard_count` is the subset that it
-    /// reported as lost or finished manually.
+    /// Number of committed branches that the database has not acknowledged.
     #[prost(uint64, tag = "4")]
     pub unacknowledged_count: u64,
+    /// Number of branches that it has lost or finished against their outcome, plus one if it has gone back in time.
     #[prost(uint64, tag = "5")]
     pub hazard_count: u64,
     /// The service identity that the database belongs to; empty if it has none.
@@ -1897,13 +1960,13 @@ pub mod resolve_request {
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Action {
         /// Propose to abort. If the transaction has already committed, the response is committed and nothing
-        /// changes.
+        /// changes, unless it is held: then its held branches roll back, and the response is done.
         #[prost(message, tag = "4")]
         Abort(super::Empty),
         /// Mark this branch as settled, so that the outcome is no longer delivered to its database.
         #[prost(message, tag = "5")]
         Settle(super::SettleBranch),
-        /// After a restore: commit the inquiring branches, because another database has committed this
+        /// After a restore: commit the inquiring or held branches, because another database has committed this
         /// transaction.
         #[prost(message, tag = "6")]
         Commit(super::Empty),
@@ -2019,6 +2082,28 @@ pub struct ListInDoubtResponse {
     /// Present after a restore until an operator ends it.
     #[prost(message, optional, tag = "4")]
     pub restore: ::core::option::Option<PendingRestore>,
+    /// Present while a database has lost commits, until an operator releases it.
+    #[prost(message, optional, tag = "5")]
+    pub losses: ::core::option::Option<PendingLosses>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PendingLosses {
+    /// At most 256.
+    #[prost(message, repeated, tag = "1")]
+    pub losses: ::prost::alloc::vec::Vec<DatabaseLoss>,
+    /// Databases that have not yet reported on the held transactions to this leader. At most 1000.
+    #[prost(message, repeated, tag = "2")]
+    pub unreported: ::prost::alloc::vec::Vec<UnreportedDatabase>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DatabaseLoss {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub resource: ::prost::bytes::Bytes,
+    /// Display name of the database; empty if it has none.
+    #[prost(string, tag = "2")]
+    pub resource_name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub span: ::core::option::Option<LostSpan>,
 }
 /// A restore that has not been ended. Outcomes may have been lost for transactions that began in
 /// \[from_unix_ms, up_to_unix_ms).
@@ -2048,7 +2133,7 @@ pub struct UnreportedDatabase {
 pub struct InDoubtTransaction {
     #[prost(bytes = "bytes", tag = "1")]
     pub gtid: ::prost::bytes::Bytes,
-    #[prost(oneof = "in_doubt_transaction::State", tags = "2, 3")]
+    #[prost(oneof = "in_doubt_transaction::State", tags = "2, 3, 4")]
     pub state: ::core::option::Option<in_doubt_transaction::State>,
 }
 /// Nested message and enum types in `InDoubtTransaction`.
@@ -2059,9 +2144,12 @@ pub mod in_doubt_transaction {
         Unfinished(super::UnfinishedCommit),
         #[prost(message, tag = "3")]
         Undecided(super::UndecidedTransaction),
+        #[prost(message, tag = "4")]
+        Held(super::HeldTransaction),
     }
 }
-/// A committed transaction with unacknowledged branches, according to the log.
+/// A committed transaction with unacknowledged branches, according to the log. Or an aborted one with committed branches,
+/// which are hazards.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UnfinishedCommit {
     #[prost(uint64, tag = "1")]
@@ -2084,6 +2172,32 @@ pub struct UndecidedTransaction {
     /// After a restore: branches that their databases have proven to be committed.
     #[prost(message, repeated, tag = "4")]
     pub committed: ::prost::alloc::vec::Vec<InquiringBranch>,
+}
+/// A transaction whose branches or steps wait in a database that has lost commits.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HeldTransaction {
+    /// One with all bits of the call and the execution set stands for the transaction's steps.
+    #[prost(message, repeated, tag = "4")]
+    pub branches: ::prost::alloc::vec::Vec<InquiringBranch>,
+    /// Branches that their databases have proven to be committed.
+    #[prost(message, repeated, tag = "5")]
+    pub committed: ::prost::alloc::vec::Vec<InquiringBranch>,
+    /// What the log knows.
+    #[prost(oneof = "held_transaction::Outcome", tags = "1, 2, 3")]
+    pub outcome: ::core::option::Option<held_transaction::Outcome>,
+}
+/// Nested message and enum types in `HeldTransaction`.
+pub mod held_transaction {
+    /// What the log knows.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Outcome {
+        #[prost(message, tag = "1")]
+        Undecided(super::Empty),
+        #[prost(uint32, tag = "2")]
+        CommittedBranchCount(u32),
+        #[prost(message, tag = "3")]
+        Expired(super::Empty),
+    }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InquiringBranch {

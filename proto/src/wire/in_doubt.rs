@@ -16,6 +16,7 @@ impl From<InDoubtPage> for v1::ListInDoubtResponse {
             inquiries_since_unix_ms: page.inquiries_since.0,
             inquiries_dropped_count: page.inquiries_dropped_count,
             restore: page.restore.map(Into::into),
+            losses: page.losses.map(Into::into),
         }
     }
 }
@@ -29,6 +30,7 @@ impl TryFrom<v1::ListInDoubtResponse> for InDoubtPage {
             inquiries_since: UnixMillis(wire.inquiries_since_unix_ms),
             inquiries_dropped_count: wire.inquiries_dropped_count,
             restore: wire.restore.map(TryInto::try_into).transpose()?,
+            losses: wire.losses.map(TryInto::try_into).transpose()?,
         })
     }
 }
@@ -103,6 +105,15 @@ impl From<InDoubtTransaction> for v1::InDoubtTransaction {
                 branches: branches.into_iter().map(Into::into).collect(),
                 committed: committed.into_iter().map(Into::into).collect(),
             }),
+            InDoubtState::Held {
+                outcome,
+                branches,
+                committed,
+            } => WireState::Held(v1::HeldTransaction {
+                outcome: Some(outcome.into()),
+                branches: branches.into_iter().map(Into::into).collect(),
+                committed: committed.into_iter().map(Into::into).collect(),
+            }),
         };
         Self {
             gtid: transaction.gtid.into(),
@@ -125,6 +136,11 @@ impl TryFrom<v1::InDoubtTransaction> for InDoubtTransaction {
                 deadline: UnixMillis(wire.deadline_unix_ms),
                 branches: branches("UndecidedTransaction.branches", wire.branches)?,
                 committed: branches("UndecidedTransaction.committed", wire.committed)?,
+            },
+            WireState::Held(wire) => InDoubtState::Held {
+                outcome: present("HeldTransaction.outcome", wire.outcome)?.into(),
+                branches: branches("HeldTransaction.branches", wire.branches)?,
+                committed: branches("HeldTransaction.committed", wire.committed)?,
             },
         };
         Ok(Self {

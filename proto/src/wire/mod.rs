@@ -20,6 +20,7 @@ mod history;
 mod history_event;
 mod in_doubt;
 mod locks;
+mod loss;
 mod message;
 mod packed;
 mod session;

@@ -40,6 +40,7 @@ pub fn request_id(wire: &v1::SessionRequest) -> Option<RequestId> {
         | WireRequest::Acknowledge(_)
         | WireRequest::Hazard(_)
         | WireRequest::Proved(_)
+        | WireRequest::Loss(_)
         | WireRequest::Progress(_)
         | WireRequest::MessagesDelivered(_)
         | WireRequest::Voted(_) => None,
@@ -130,6 +131,7 @@ impl From<SessionRequest> for v1::SessionRequest {
                 resource: resource.into(),
                 query_id,
             }),
+            SessionRequest::Loss(report) => WireRequest::Loss(report.into()),
             SessionRequest::Progress(progress) => WireRequest::Progress(progress.into()),
             SessionRequest::Waiting(report) => WireRequest::Progress(report.into()),
             SessionRequest::MessagesDelivered { resource, reports } => {
@@ -232,6 +234,7 @@ impl TryFrom<v1::SessionRequest> for SessionRequest {
                 resource: resource("Proved.resource", &wire.resource)?,
                 query_id: wire.query_id,
             },
+            WireRequest::Loss(wire) => Self::Loss(wire.try_into()?),
             WireRequest::Progress(wire) if wire.wait_report.is_some() => Self::Waiting(wire.try_into()?),
             WireRequest::Progress(wire) => Self::Progress(wire.try_into()?),
             WireRequest::MessagesDelivered(wire) => Self::MessagesDelivered {
@@ -276,12 +279,17 @@ pub fn response(
             request,
             cluster_id,
             restore_count,
+            lost_up_to,
+            witnesses,
         } => WireResponse::Attached(v1::Attached {
             request: request.0,
             cluster_id: cluster_id.into(),
             restore_count,
             addresses: (1..=u8::MAX).filter_map(|id| address(ReplicaId(id))).collect(),
+            lost_up_to_unix_ms: lost_up_to.map(|time| time.0),
+            witnesses: witnesses.into_iter().map(Into::into).collect(),
         }),
+        SessionResponse::LossVerdicts(verdicts) => WireResponse::LossVerdicts(verdicts.into()),
         SessionResponse::Recorded { request, decision } => WireResponse::Recorded(v1::Recorded {
             request: request.0,
             decision: Some(decision.into()),
@@ -387,7 +395,10 @@ impl TryFrom<v1::SessionResponse> for SessionResponse {
                 request: RequestId(wire.request),
                 cluster_id: cluster_id("Attached.cluster_id", &wire.cluster_id)?,
                 restore_count: wire.restore_count,
+                lost_up_to: wire.lost_up_to_unix_ms.map(UnixMillis),
+                witnesses: read_list("Attached.witnesses", "witnesses", wire.witnesses, MAX_RESOURCES)?,
             },
+            WireResponse::LossVerdicts(wire) => Self::LossVerdicts(wire.try_into()?),
             WireResponse::Recorded(wire) => Self::Recorded {
                 request: RequestId(wire.request),
                 decision: present("Recorded.decision", wire.decision)?.try_into()?,
@@ -470,7 +481,7 @@ impl TryFrom<v1::BranchId> for BranchId {
     }
 }
 
-fn branch(field: &'static str, wire: Option<v1::BranchId>) -> Result<BranchId, MalformedMessage> {
+pub(super) fn branch(field: &'static str, wire: Option<v1::BranchId>) -> Result<BranchId, MalformedMessage> {
     present(field, wire)?.try_into()
 }
 
@@ -503,7 +514,7 @@ impl From<Outcome> for v1::Outcome {
     }
 }
 
-fn outcome(field: &'static str, wire: i32) -> Result<Outcome, MalformedMessage> {
+pub(super) fn outcome(field: &'static str, wire: i32) -> Result<Outcome, MalformedMessage> {
     match v1::Outcome::try_from(wire) {
         Ok(v1::Outcome::Committed) => Ok(Outcome::Committed),
         Ok(v1::Outcome::Aborted) => Ok(Outcome::Aborted),

@@ -1,5 +1,7 @@
 //! Proptest strategies for valid domain values, within their limits.
 
+mod loss;
+
 use bytes::Bytes;
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
@@ -305,6 +307,7 @@ pub(crate) fn command() -> impl Strategy<Value = Command> {
         1 => millis().prop_map(Command::AbortBefore),
         1 => (millis(), audit_info()).prop_map(|(time, by)| Command::ConfirmClocks(time, by)),
         2 => (change, audit_info()).prop_map(|(change, by)| Command::ChangeMembers(change, by)),
+        2 => loss::command().prop_map(Command::Loss),
         4 => lock_command().prop_map(Command::Locks),
         1 => any::<u32>().prop_map(|version| Command::RaiseVersion(ProtocolVersion(version))),
     ]
@@ -379,6 +382,7 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
             resource,
             text
         }),
+        loss::report().prop_map(SessionRequest::Loss),
         (resource(), any::<u64>())
             .prop_map(|(resource, query_id)| SessionRequest::Proved { resource, query_id }),
         (gtid(), report(), proptest::option::of((resource(), blocker()))).prop_map(
@@ -532,6 +536,13 @@ pub(crate) fn summaries() -> impl Strategy<Value = Vec<TransactionSummary>> {
     vec(summary, 0..4)
 }
 
+fn unreported() -> impl Strategy<Value = UnreportedDatabase> {
+    (database(), any::<bool>()).prop_map(|(database, is_connected)| UnreportedDatabase {
+        database,
+        is_connected,
+    })
+}
+
 pub(crate) fn in_doubt_page() -> impl Strategy<Value = InDoubtPage> {
     let inquiring = || {
         (call(), execution(), database()).prop_map(|(call, execution, resource)| InquiringBranch {
@@ -561,14 +572,20 @@ pub(crate) fn in_doubt_page() -> impl Strategy<Value = InDoubtPage> {
                     committed,
                 }
             }),
+        (
+            loss::held_outcome(),
+            vec(inquiring(), 0..3),
+            vec(inquiring(), 0..3)
+        )
+            .prop_map(|(outcome, branches, committed)| InDoubtState::Held {
+                outcome,
+                branches,
+                committed
+            }),
     ];
     let transaction = (gtid(), state).prop_map(|(gtid, state)| InDoubtTransaction { gtid, state });
-    let unreported = (database(), any::<bool>()).prop_map(|(database, is_connected)| UnreportedDatabase {
-        database,
-        is_connected,
-    });
     let restore =
-        (millis(), option::of(millis()), vec(unreported, 0..4)).prop_map(|(from, up_to, unreported)| {
+        (millis(), option::of(millis()), vec(unreported(), 0..4)).prop_map(|(from, up_to, unreported)| {
             PendingRestore {
                 from,
                 up_to,
@@ -580,9 +597,11 @@ pub(crate) fn in_doubt_page() -> impl Strategy<Value = InDoubtPage> {
         millis(),
         any::<u64>(),
         option::of(restore),
+        option::of(loss::pending()),
     )
         .prop_map(
-            |(transactions, inquiries_since, inquiries_dropped_count, restore)| InDoubtPage {
+            |(transactions, inquiries_since, inquiries_dropped_count, restore, losses)| InDoubtPage {
+                losses,
                 transactions,
                 inquiries_since,
                 inquiries_dropped_count,
@@ -599,13 +618,23 @@ pub(crate) fn response() -> impl Strategy<Value = SessionResponse> {
     ]);
     let outcome = prop::sample::select(&[Outcome::Committed, Outcome::Aborted]);
     prop_oneof![
-        (request_id(), cluster_id(), any::<u32>()).prop_map(|(request, cluster_id, restore_count)| {
-            SessionResponse::Attached {
-                request,
-                cluster_id,
-                restore_count,
-            }
-        }),
+        loss::verdicts().prop_map(SessionResponse::LossVerdicts),
+        (
+            request_id(),
+            cluster_id(),
+            any::<u32>(),
+            option::of(millis()),
+            loss::witnesses()
+        )
+            .prop_map(|(request, cluster_id, restore_count, lost_up_to, witnesses)| {
+                SessionResponse::Attached {
+                    lost_up_to,
+                    witnesses,
+                    request,
+                    cluster_id,
+                    restore_count,
+                }
+            }),
         (request_id(), decision())
             .prop_map(|(request, decision)| SessionResponse::Recorded { request, decision }),
         (branch(), result).prop_map(|(branch, result)| SessionResponse::InquiryResponse { branch, result }),

@@ -242,7 +242,7 @@ async fn check_clone<S: OutboxStore>(open: impl AsyncFn() -> S) {
     let (_other_directory, staging, _) = coordinator("staging").await;
     let original = participant.attach(open().await).await.unwrap();
     eventually("the addresses are recorded", async || {
-        original.exchange_addresses(None).await.unwrap()
+        original.ledger().unwrap().addresses().await.unwrap()
     })
     .await;
     participant.shutdown().await;

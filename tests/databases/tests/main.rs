@@ -12,6 +12,7 @@ mod copies;
 mod database_cli;
 mod differential;
 mod disconnects;
+mod lost_commits;
 mod markdown;
 mod message_cli;
 mod message_tables;

@@ -165,3 +165,18 @@ fn c3_resource_manager_rejects_work_after_abort() -> CheckKind {
 fn l10_restored_and_stale_replicas_do_not_reject_each_other() -> CheckKind {
     run_scenario("restored-with-stale-replica")
 }
+
+#[test]
+fn t34_restored_server_holds_branches_with_a_recorded_commit() -> CheckKind {
+    run_scenario("server-restored")
+}
+
+#[test]
+fn t34_restored_server_holds_branches_whose_outcome_has_expired() -> CheckKind {
+    run_scenario("server-restored-after-expiry")
+}
+
+#[test]
+fn t34_branches_of_a_lagging_replica_follow_the_other_database() -> CheckKind {
+    run_scenario("lagging-failover")
+}

@@ -95,7 +95,8 @@ async fn finish(
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!(
             "the listed branches are still in doubt after {} s; `synod txn get GTID` shows an outcome. An \
-             undecided transaction may last until its deadline, or after a restore until `synod restore release`",
+             undecided transaction may last until its deadline, and after a restore of the coordinator or the \
+             database, `synod restore check` lists what waits for an operator",
             args.timeout
         ),
     };

@@ -10,7 +10,9 @@ use synod_coordinator::log::inspect::LogInspection;
 use synod_coordinator_core::entry;
 use synod_coordinator_core::paxos::{AcceptedValue, Slot};
 use synod_proto::command::{BranchRef, Command, Decide, Proposal};
+use synod_proto::ids::ResourceId;
 use synod_proto::locks::LockCommand;
+use synod_proto::loss::{LossCommand, LostSpan, Witness};
 
 /// Prints one slot. Exits with 1 if the slot is missing or unreadable.
 pub(super) fn show(
@@ -113,6 +115,7 @@ fn command(command: &Command) -> Value {
             "gtid": gtid,
             "branches": branches.iter().map(branch).collect::<Vec<_>>(),
         }),
+        Command::Loss(command) => loss(command),
         Command::RaiseVersion(version) => json!({ "kind": "raise_version", "version": version }),
         Command::Lead(replica, _) => json!({ "kind": "lead", "replica": replica }),
         Command::EndRestore(_) => json!({ "kind": "end_restore" }),
@@ -122,6 +125,25 @@ fn command(command: &Command) -> Value {
         value["reason"] = json!(audit_info.reason);
     }
     value
+}
+
+fn loss(command: &LossCommand) -> Value {
+    match command {
+        LossCommand::Witness(witnesses) => {
+            let witness = |(resource, witness): &(ResourceId, Witness)| json!({ "resource": resource.to_string(), "branch": witness.branch.to_string(), "up_to_unix_ms": witness.up_to });
+            json!({ "kind": "witness", "witnesses": Vec::from_iter(witnesses.iter().map(witness)) })
+        }
+        LossCommand::Resolve(gtid, outcome, _) => {
+            json!({ "kind": "resolve_held", "gtid": gtid, "outcome": outcome.to_string() })
+        }
+        LossCommand::Release(losses, _) => {
+            let loss = |(resource, span): &(ResourceId, LostSpan)| json!({ "resource": resource.to_string(), "from_unix_ms": span.from, "up_to_unix_ms": span.up_to });
+            json!({ "kind": "release_losses", "losses": Vec::from_iter(losses.iter().map(loss)) })
+        }
+        LossCommand::Contradict(branch, resource) => {
+            json!({ "kind": "contradict", "branch": branch.to_string(), "resource": resource.to_string() })
+        }
+    }
 }
 
 fn locks(change: &LockCommand) -> Value {

@@ -1,246 +1,157 @@
-//! `synod restore check` and `synod restore release`: recover outcomes lost in a restore from the databases'
-//! proofs of commit.
+//! `synod restore check`: shows what waits for an operator, with the databases' proofs of commit.
 
-use crate::client::{self, ClientArgs, Endpoints, OperatorArgs};
+use super::report::{LossRow, RecordedOutcome, ReleaseAction, RestoreReport, WaitingTransaction};
+use crate::client::{self, ClientArgs};
 use crate::databases::{DatabaseLabel, DatabaseNames};
 use crate::exit::{CliError, ExitKind};
 use crate::output::{age, join, now_unix_ms, table};
-use crate::txn::{collect_in_doubt, decide};
-use serde::Serialize;
+use jiff::Timestamp;
 use serde_json::json;
 use synod_coordinator::stderr;
-use synod_coordinator_core::state_machine::outcomes;
-use synod_proto::ids::Gtid;
-use synod_proto::session::{Decision, InDoubtState, InDoubtTransaction, InquiringBranch, PendingRestore};
-use synod_proto::v1;
-use synod_proto::v1::resolve_request::Action;
-
-/// An in-doubt transaction whose outcome was lost in the restore.
-#[derive(Serialize)]
-struct LostTransaction {
-    gtid: Gtid,
-    began_at_unix_ms: u64,
-    /// Databases with a prepared branch.
-    prepared: Vec<DatabaseLabel>,
-    /// Databases with a committed branch.
-    committed: Vec<DatabaseLabel>,
-    /// Whether a branch is prepared for a call that has no committed branch.
-    #[serde(skip)]
-    is_unfinished: bool,
-}
-
-impl LostTransaction {
-    /// Returns `None` if the restore cannot have lost the transaction's outcome.
-    fn of(one: InDoubtTransaction, restore: &PendingRestore) -> Option<Self> {
-        let (from, up_to) = (restore.from, restore.up_to);
-        let may_be_lost = outcomes::LostRange { from, up_to }.contains(one.gtid);
-        let InDoubtState::Undecided {
-            branches, committed, ..
-        } = one.state
-        else {
-            return None;
-        };
-        let is_open = |branch: &InquiringBranch| !committed.iter().any(|done| done.call == branch.call);
-        let is_unfinished = branches.iter().any(is_open);
-        let databases = |branches: Vec<InquiringBranch>| {
-            let mut databases: Vec<DatabaseLabel> = branches
-                .into_iter()
-                .map(|branch| branch.resource.into())
-                .collect();
-            databases.sort();
-            databases.dedup();
-            databases
-        };
-        may_be_lost.then(|| Self {
-            gtid: one.gtid,
-            began_at_unix_ms: one.gtid.began_at().0,
-            prepared: databases(branches),
-            committed: databases(committed),
-            is_unfinished,
-        })
-    }
-
-    /// Returns whether the transaction has committed in one database and is still prepared in another.
-    fn is_proven(&self) -> bool {
-        self.is_unfinished && !self.committed.is_empty()
-    }
-}
-
-#[derive(Serialize)]
-struct UnreportedDatabaseRow {
-    #[serde(flatten)]
-    database: DatabaseLabel,
-    connected: bool,
-}
-
-/// The currently available information about a restore's lost outcomes.
-struct RestoreReport {
-    lost: Vec<LostTransaction>,
-    unreported: Vec<UnreportedDatabaseRow>,
-    /// Number of branch inquiries that the leader dropped for lack of capacity.
-    dropped_count: u64,
-}
-
-async fn find(endpoints: &Endpoints) -> Result<RestoreReport, CliError> {
-    let (listed, last_page) = collect_in_doubt(None, usize::MAX, endpoints).await?;
-    let Some(restore) = last_page.restore else {
-        let text = "no restore is in progress, so no transaction is held back";
-        return Err(CliError::new(ExitKind::Failed, text));
-    };
-    let transactions = listed.rows.into_iter();
-    let lost = transactions
-        .filter_map(|one| LostTransaction::of(one, &restore))
-        .collect();
-    let unreported = restore.unreported.into_iter().map(|one| UnreportedDatabaseRow {
-        database: one.database.into(),
-        connected: one.is_connected,
-    });
-    Ok(RestoreReport {
-        lost,
-        unreported: unreported.collect(),
-        dropped_count: last_page.inquiries_dropped_count,
-    })
-}
 
 pub(super) fn run(client_args: &ClientArgs) -> Result<ExitKind, CliError> {
-    let found = client::block_on(find(&client_args.endpoints))?;
-    let json = json!({
-        "transactions": found.lost,
-        "unreported": found.unreported,
-        "inquiries_dropped_count": found.dropped_count,
-    });
-    client_args.show(&json, &render_text(&found.lost, now_unix_ms()))?;
+    let report = client::block_on(RestoreReport::fetch(&client_args.endpoints))?;
+    let text = render_losses(&report.losses) + &render_transactions(&report.transactions, now_unix_ms());
+    client_args.show(&json!(report), &text)?;
     if !client_args.json {
-        for line in advice(&found.lost).into_iter().chain(missing(&found)) {
+        for line in advice(&report).into_iter().chain(report.missing()) {
             stderr::write_line(&format!("synod: {line}"));
         }
     }
     Ok(ExitKind::Success)
 }
 
-fn render_text(lost: &[LostTransaction], now_unix_ms: u64) -> String {
-    let all = lost
-        .iter()
-        .flat_map(|one| one.prepared.iter().chain(&one.committed));
-    let names = DatabaseNames::of(all);
+fn render_losses(losses: &[LossRow]) -> String {
+    if losses.is_empty() {
+        return String::new();
+    }
+    let names = DatabaseNames::of(losses.iter().map(|loss| &loss.database));
+    let time = |unix_ms: u64| match Timestamp::from_millisecond(unix_ms.cast_signed()) {
+        Ok(time) if unix_ms > 0 => format!("{time:.3}"),
+        _ => "unknown".to_owned(),
+    };
+    let row = |loss: &LossRow| {
+        vec![
+            names.label(&loss.database),
+            time(loss.from_unix_ms),
+            time(loss.up_to_unix_ms),
+        ]
+    };
+    table(
+        &["DATABASE", "LOST COMMITS FROM", "UP TO"],
+        losses.iter().map(row),
+    ) + "\n"
+}
+
+fn render_transactions(transactions: &[WaitingTransaction], now_unix_ms: u64) -> String {
+    let all = transactions.iter();
+    let names = DatabaseNames::of(
+        all.flat_map(|one| [&one.prepared, &one.open_steps, &one.committed])
+            .flatten(),
+    );
     let list = |databases: &[DatabaseLabel]| match databases {
         [] => "-".to_owned(),
         _ => join(databases.iter().map(|one| names.label(one))),
     };
-    let row = |one: &LostTransaction| {
+    let row = |one: &WaitingTransaction| {
+        let outcome = match one.outcome {
+            RecordedOutcome::Lost => "lost",
+            RecordedOutcome::Undecided => "undecided",
+            RecordedOutcome::Committed => "committed",
+            RecordedOutcome::Expired => "expired",
+        };
+        let committed = match one.outcome {
+            RecordedOutcome::Expired if one.committed.is_empty() => "marker may be pruned".to_owned(),
+            _ => list(&one.committed),
+        };
+        let on_release = match one.on_release {
+            ReleaseAction::Commit => "commit",
+            ReleaseAction::Abort => "abort",
+            ReleaseAction::None => "-",
+        };
         vec![
             one.gtid.to_string(),
             age(now_unix_ms, one.began_at_unix_ms),
             list(&one.prepared),
-            list(&one.committed),
+            committed,
+            list(&one.open_steps),
+            outcome.to_owned(),
+            on_release.to_owned(),
         ]
     };
-    let header = ["GTID", "BEGAN", "PREPARED IN", "COMMITTED IN"];
-    table(&header, lost.iter().map(row))
-}
-
-/// Describes the missing information that could contain a proof of commit.
-fn missing(found: &RestoreReport) -> Vec<String> {
-    let names = DatabaseNames::of(found.unreported.iter().map(|one| &one.database));
-    let unreported = |connected: bool| {
-        let unreported = found.unreported.iter().filter(|one| one.connected == connected);
-        let names = join(unreported.map(|one| names.label(&one.database)));
-        Some(names).filter(|names| !names.is_empty())
-    };
-    let mut lines = Vec::new();
-    if let Some(names) = unreported(false) {
-        lines.push(format!(
-            "no service is connected for these databases, so their prepared branches and proofs of \
-             commit are missing: {names}"
-        ));
-    }
-    if let Some(names) = unreported(true) {
-        lines.push(format!(
-            "these databases have not responded yet, or use an older library that does not respond: \
-             {names}"
-        ));
-    }
-    if found.dropped_count > 0 {
-        lines.push(
-            "this leader has dropped inquiries for lack of capacity: resolve the listed transactions, \
-             then transfer leadership (`synod member lead`) so that the new leader learns of the rest"
-                .to_owned(),
-        );
-    }
-    lines
+    let header = [
+        "GTID",
+        "BEGAN",
+        "PREPARED IN",
+        "COMMITTED IN",
+        "OPEN STEPS IN",
+        "OUTCOME",
+        "ON RELEASE",
+    ];
+    table(&header, transactions.iter().map(row))
 }
 
 /// Returns the suggested next steps for the operator.
-fn advice(lost: &[LostTransaction]) -> Vec<String> {
-    let proven_count = lost.iter().filter(|one| one.is_proven()).count();
-    let open_count = lost.iter().filter(|one| one.committed.is_empty()).count();
+fn advice(report: &RestoreReport) -> Vec<String> {
+    let commit_count = report.with_action(ReleaseAction::Commit).count();
+    let abort_count = report.with_action(ReleaseAction::Abort).count();
+    let would_abort = |outcome| {
+        report
+            .with_action(ReleaseAction::Abort)
+            .any(|one| one.outcome == outcome)
+    };
     let mut lines = Vec::new();
-    if proven_count > 0 {
-        lines.push(format!(
-            "{proven_count} have committed in one database and are prepared in another: `synod restore \
-             release` commits them, or run `synod txn resolve GTID --commit` now"
-        ));
-    }
-    if open_count > 0 {
-        lines.push(format!(
-            "{open_count} have no proof of commit in any database: check whether their other changes were \
-             committed, then run `synod txn resolve GTID --commit` or `--abort`; `synod restore release` aborts the rest"
-        ));
-        lines.push(
-            "start every service before you abort one: a database that was first attached after the backup is \
-             unknown until its service connects, so it is not reported as missing"
-                .to_owned(),
-        );
-        lines.push(
-            "never commit one that began after the restored cluster's start: its work may have been repeated"
-                .to_owned(),
-        );
-    }
-    lines
-}
-
-/// Finishes the restore. Proven commits are decided first, since finishing a restore aborts every undecided
-/// transaction.
-pub(super) fn release(operator: &OperatorArgs, yes: bool) -> Result<ExitKind, CliError> {
-    let author = operator.author()?;
-    let count = client::block_on(async {
-        let found = find(&operator.client.endpoints).await?;
-        let missing = missing(&found);
-        if !yes && !missing.is_empty() {
-            let text = format!(
-                "a transaction committed in one database may be aborted in another ({}); pass `--yes` \
-                 to proceed anyway",
-                missing.join("; ")
-            );
-            return Err(CliError::new(ExitKind::Failed, text));
-        }
-        let mut count = 0;
-        for one in found.lost.iter().filter(|one| one.is_proven()) {
-            let decision = decide(one.gtid, Action::Commit(v1::Empty {}), operator).await?;
-            count += usize::from(decision == Decision::Committed);
-        }
-        let request = v1::EndRestoreRequest {
-            author,
-            reason: operator.audit.reason.clone(),
-        };
-        client::call_leader(&operator.client.endpoints, async |client| {
-            client.admin.end_restore(request.clone()).await
-        })
-        .await?;
-        Ok(count)
-    })?;
-    let text = format!(
-        "the restore is finished; {count} transactions were committed because one of their databases \
-         had committed\n"
+    let mut advise = |applies: bool, line: &str| lines.extend(applies.then(|| line.to_owned()));
+    advise(
+        commit_count > 0,
+        &format!(
+            "{commit_count} have committed in one database, or have all their branches: `synod restore release` commits \
+             them, or run `synod txn resolve GTID --commit` now"
+        ),
     );
-    operator.client.show(&json!({ "committed_count": count }), &text)
+    advise(
+        abort_count > 0,
+        &format!(
+            "{abort_count} have no proof of commit in any database: check whether their other changes were committed, then \
+             run `synod txn resolve GTID --commit` or `--abort --yes`; `synod restore release --yes` aborts the rest"
+        ),
+    );
+    advise(
+        would_abort(RecordedOutcome::Committed),
+        "a recorded commit without proof may have lost its other branches, so that a commit would apply only a part of it",
+    );
+    advise(
+        would_abort(RecordedOutcome::Expired),
+        "the other databases may have pruned the markers of an expired transaction, so only their data shows whether it \
+         committed",
+    );
+    advise(
+        would_abort(RecordedOutcome::Lost),
+        "start every service before you abort one: a database that was first attached after the backup is unknown until its \
+         service connects, so it is not reported as missing",
+    );
+    advise(
+        report.transactions.iter().any(|one| !one.open_steps.is_empty()),
+        "an abort cancels a transaction's open steps; after a commit they are neither cancelled nor confirmed, so check them \
+         at their provider",
+    );
+    advise(
+        !report.losses.is_empty(),
+        "a transaction that began and committed within a lost span is not listed, and other databases still have their part \
+         of it; `synod txn list` shows recent commits",
+    );
+    lines
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::report::UnreportedDatabaseRow;
     use super::*;
+    use synod_coordinator_core::state_machine::outcomes::LostRange;
     use synod_proto::database::{Database, DatabaseName};
-    use synod_proto::ids::{CallId, ExecutionId, ResourceId, UnixMillis};
+    use synod_proto::ids::{CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
+    use synod_proto::loss::HeldOutcome;
+    use synod_proto::session::{InDoubtState, InDoubtTransaction, InquiringBranch};
 
     fn database(number: u8) -> Database {
         Database {
@@ -257,58 +168,102 @@ mod tests {
         }
     }
 
-    fn lost(
-        began_at: u64,
-        branches: &[InquiringBranch],
-        committed: &[InquiringBranch],
-    ) -> Option<LostTransaction> {
-        let restore = PendingRestore {
+    fn waiting(began_at: u64, state: InDoubtState) -> Option<WaitingTransaction> {
+        let lost_range = LostRange {
             from: UnixMillis(1_000),
             up_to: Some(UnixMillis(2_000)),
-            unreported: Vec::new(),
         };
-        let one = InDoubtTransaction {
-            gtid: Gtid::new(UnixMillis(began_at), [1; 10]),
-            state: InDoubtState::Undecided {
-                inquired_since: UnixMillis(5_000),
-                deadline: UnixMillis(1_500),
-                branches: branches.to_vec(),
-                committed: committed.to_vec(),
-            },
+        let gtid = Gtid::new(UnixMillis(began_at), [1; 10]);
+        WaitingTransaction::of(InDoubtTransaction { gtid, state }, Some(lost_range))
+    }
+
+    fn lost(began_at: u64, committed: &[InquiringBranch]) -> Option<WaitingTransaction> {
+        let state = InDoubtState::Undecided {
+            inquired_since: UnixMillis(5_000),
+            deadline: UnixMillis(1_500),
+            branches: vec![branch(1, 1, 1)],
+            committed: committed.to_vec(),
         };
-        LostTransaction::of(one, &restore)
+        waiting(began_at, state)
+    }
+
+    fn held(outcome: HeldOutcome, branches: &[InquiringBranch]) -> WaitingTransaction {
+        let state = InDoubtState::Held {
+            outcome,
+            branches: branches.to_vec(),
+            committed: Vec::new(),
+        };
+        waiting(500, state).expect("held")
+    }
+
+    /// Returns the cells after the gtid and the age.
+    fn cells(transaction: WaitingTransaction) -> String {
+        let text = render_transactions(&[transaction], 61_000);
+        let row = text.lines().nth(1).expect("a row").split("  ").map(str::trim);
+        Vec::from_iter(row.filter(|cell| !cell.is_empty()).skip(2)).join(" | ")
     }
 
     #[test]
     fn proven_commits_are_distinguished_from_unknown_outcomes() {
-        let waits = [branch(1, 1, 1)];
-        let proven = lost(1_000, &waits, &[branch(2, 2, 2)]).expect("lost");
-        let repeated = lost(1_000, &waits, &[branch(1, 2, 1)]).expect("lost");
-        let unknown = lost(1_999, &waits, &[]).expect("lost");
-        assert!(proven.is_proven() && !repeated.is_proven() && !unknown.is_proven());
-        assert!(lost(2_000, &waits, &[]).is_none(), "it began after the restore");
-        let all = [proven, unknown];
-        let text = render_text(&all, 61_000);
-        let rows: Vec<_> = text
-            .lines()
-            .map(|line| line.split_whitespace().collect::<Vec<_>>())
-            .collect();
-        assert_eq!(rows[1][rows[1].len() - 2..], ["orders", "stock"], "{text}");
-        assert_eq!(rows[2][rows[2].len() - 2..], ["orders", "-"], "{text}");
-        let lines = advice(&all);
-        assert!(
-            lines.len() == 4 && lines[0].starts_with("1 have committed"),
-            "{lines:?}"
+        let proven = lost(1_000, &[branch(2, 2, 2)]).expect("lost");
+        assert_eq!(cells(proven), "orders | stock | - | lost | commit");
+        let repeated = lost(1_000, &[branch(1, 2, 1)]).expect("lost");
+        assert_eq!(cells(repeated), "orders | orders | - | lost | -");
+        assert_eq!(
+            cells(lost(1_999, &[]).expect("lost")),
+            "orders | - | - | lost | abort"
         );
-        let found = RestoreReport {
-            lost: all.into(),
+        assert!(lost(2_000, &[]).is_none(), "it began after the restore");
+    }
+
+    #[test]
+    fn t34_recorded_commit_is_released_only_with_all_its_branches() {
+        let committed = HeldOutcome::Committed { branch_count: 2 };
+        let both = [branch(1, 1, 1), branch(2, 2, 2)];
+        assert_eq!(
+            cells(held(committed, &both)),
+            "orders, stock | - | - | committed | commit"
+        );
+        assert_eq!(
+            cells(held(committed, &both[1..])),
+            "stock | - | - | committed | abort"
+        );
+        let placeholder = Gtid::new(UnixMillis(500), [1; 10]).placeholder_branch();
+        let with_steps = [
+            branch(2, 2, 2),
+            branch(placeholder.call.0, placeholder.execution.0, 1),
+        ];
+        assert_eq!(
+            cells(held(committed, &with_steps)),
+            "stock | - | orders | committed | abort"
+        );
+        let expired = held(HeldOutcome::Expired, &both[1..]);
+        assert_eq!(
+            cells(expired),
+            "stock | marker may be pruned | - | expired | abort"
+        );
+    }
+
+    #[test]
+    fn advice_names_what_is_missing() {
+        let report = RestoreReport {
+            losses: Vec::new(),
+            transactions: [lost(1_000, &[branch(2, 2, 2)]), lost(1_999, &[])]
+                .into_iter()
+                .flatten()
+                .collect(),
             unreported: vec![UnreportedDatabaseRow {
                 database: database(2).into(),
                 connected: false,
             }],
-            dropped_count: 1,
+            inquiries_dropped_count: 1,
         };
-        let lines = missing(&found);
+        let lines = advice(&report);
+        assert!(
+            lines.len() == 3 && lines[0].starts_with("1 have committed"),
+            "{lines:?}"
+        );
+        let lines = report.missing();
         assert!(lines.len() == 2 && lines[0].ends_with(": stock"), "{lines:?}");
     }
 }

@@ -2,6 +2,10 @@
 //! file.
 
 mod check;
+mod release;
+mod report;
+
+pub(crate) use release::check_abort;
 
 use super::client::{self, ClientArgs, OperatorArgs};
 use super::exit::{CliError, ExitKind};
@@ -53,15 +57,15 @@ pub(super) enum RestoreSubcommand {
         #[command(flatten)]
         replica: start::StartArgs,
     },
-    /// List the in-doubt transactions that the backup lacks, and the databases in which they have committed.
+    /// List what waits after a restore of the coordinator or of a database, and where it has committed.
     Check(ClientArgs),
-    /// Finish a restore. A transaction that has committed in one database is committed in all. Afterwards,
-    /// undecided transactions again abort at their deadline.
+    /// Finish a restore. A waiting transaction commits if a database has committed it, or if all branches
+    /// of its recorded commit are still prepared. The others are aborted.
     Release {
         #[command(flatten)]
         operator: OperatorArgs,
-        /// Proceed even if a database has not responded or the list of in-doubt transactions is incomplete.
-        /// Other databases may then abort a transaction that such a database has committed.
+        /// Proceed even if that aborts a transaction, or a database has not responded. An aborted transaction may
+        /// have committed in a database that is absent, or has no marker of it any more.
         #[arg(long)]
         yes: bool,
     },
@@ -137,7 +141,7 @@ pub(super) fn run(subcommand: RestoreSubcommand) -> Result<ExitKind, CliError> {
             replica,
         } => directory(&from, number, replica),
         RestoreSubcommand::Check(client_args) => check::run(&client_args),
-        RestoreSubcommand::Release { operator, yes } => check::release(&operator, yes),
+        RestoreSubcommand::Release { operator, yes } => release::run(&operator, yes),
     }
 }
 

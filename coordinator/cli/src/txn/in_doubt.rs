@@ -101,6 +101,12 @@ pub(crate) async fn collect(
 
 fn transaction(in_doubt: &InDoubtTransaction) -> InDoubtRow {
     let gtid = in_doubt.gtid;
+    let waiting = |branch: &InquiringBranch, waits_for| InDoubtBranchRow {
+        id: Some((branch.call, branch.execution)).into(),
+        database: branch.resource.clone().into(),
+        waits_for,
+        hazard: None,
+    };
     let (state, since, deadline, branches) = match &in_doubt.state {
         InDoubtState::Unfinished {
             recorded_at,
@@ -116,7 +122,7 @@ fn transaction(in_doubt: &InDoubtTransaction) -> InDoubtRow {
                 },
             };
             let branches = branches.iter().map(unacknowledged).collect();
-            ("unfinished", recorded_at, None, branches)
+            ("unfinished", *recorded_at, None, branches)
         }
         InDoubtState::Undecided {
             inquired_since,
@@ -124,14 +130,15 @@ fn transaction(in_doubt: &InDoubtTransaction) -> InDoubtRow {
             branches,
             ..
         } => {
-            let inquiring = |branch: &InquiringBranch| InDoubtBranchRow {
-                id: Some((branch.call, branch.execution)).into(),
-                database: branch.resource.clone().into(),
-                waits_for: "outcome",
-                hazard: None,
-            };
-            let branches = branches.iter().map(inquiring).collect();
-            ("undecided", inquired_since, Some(deadline.0), branches)
+            let branches = branches.iter().map(|branch| waiting(branch, "outcome")).collect();
+            ("undecided", *inquired_since, Some(deadline.0), branches)
+        }
+        InDoubtState::Held { branches, .. } => {
+            let branches = branches
+                .iter()
+                .map(|branch| waiting(branch, "operator"))
+                .collect();
+            ("held", gtid.began_at(), None, branches)
         }
     };
     InDoubtRow {

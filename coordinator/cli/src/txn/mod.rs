@@ -12,6 +12,7 @@ use super::console::SourceArgs;
 use super::databases::{DatabaseLabel, DatabaseNames};
 use super::exit::{CliError, ExitKind};
 use super::output::{Listing, age, now_unix_ms, print, printable, show, table};
+use super::restore;
 use history::Attempts;
 use serde::Serialize;
 use serde_json::json;
@@ -82,6 +83,9 @@ pub(super) enum TxnSubcommand {
         /// database first: a branch that is still prepared would hold its locks forever.
         #[arg(long, value_name = "CALL/EXECUTION", value_parser = parse_branch)]
         settle: Option<(CallId, ExecutionId)>,
+        /// Abort even though the transaction may have committed before a restore or a failover.
+        #[arg(long, conflicts_with_all = ["commit", "settle"])]
+        yes: bool,
         #[command(flatten)]
         operator: OperatorArgs,
     },
@@ -218,6 +222,7 @@ pub(super) fn run(subcommand: TxnSubcommand) -> Result<ExitKind, CliError> {
             abort: _,
             commit,
             settle,
+            yes,
             operator,
         } => {
             // The clap group guarantees exactly one of the three.
@@ -229,19 +234,24 @@ pub(super) fn run(subcommand: TxnSubcommand) -> Result<ExitKind, CliError> {
                 None if commit => Action::Commit(v1::Empty {}),
                 None => Action::Abort(v1::Empty {}),
             };
+            if matches!(action, Action::Abort(_)) && !yes {
+                client::block_on(restore::check_abort(gtid, &operator.client.endpoints))?;
+            }
             resolve(gtid, action, &operator)
         }
     }
 }
 
+pub(crate) async fn status(gtid: Gtid, endpoints: &client::Endpoints) -> Result<TransactionStatus, CliError> {
+    let status = client::call_leader(endpoints, async |client| {
+        let request = v1::OutcomeRequest { gtid: gtid.into() };
+        client.coordinator.outcome(request).await
+    });
+    status.await?.try_into().map_err(unreadable)
+}
+
 fn get(gtid: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<ExitKind, CliError> {
-    let status: TransactionStatus =
-        client::block_on(client::call_leader(&client_args.endpoints, async |client| {
-            let request = v1::OutcomeRequest { gtid: gtid.into() };
-            client.coordinator.outcome(request).await
-        }))?
-        .try_into()
-        .map_err(unreadable)?;
+    let status = client::block_on(status(gtid, &client_args.endpoints))?;
     let outcome = match &status {
         TransactionStatus::Committed { .. } => Some(Outcome::Committed),
         TransactionStatus::Aborted(_) => Some(Outcome::Aborted),
@@ -368,14 +378,19 @@ fn resolve(gtid: Gtid, action: Action, operator: &OperatorArgs) -> Result<ExitKi
         (&decision, &action),
         (Decision::Aborted(_), Action::Abort(_))
             | (Decision::Committed, Action::Commit(_))
-            | (Decision::Done, Action::Settle(_))
+            | (Decision::Done, _)
     );
     let (decision, abort_cause) = match decision {
         Decision::Committed => ("committed", None),
         Decision::Aborted(abort_cause) => ("aborted", Some(cause(abort_cause))),
         Decision::Mismatch => ("mismatch", None),
         Decision::Expired => ("expired", None),
-        Decision::Done => ("settled", None),
+        // For held branches, the recorded outcome does not change.
+        Decision::Done => match action {
+            Action::Settle(_) => ("settled", None),
+            Action::Commit(_) => ("held branches committed", None),
+            Action::Abort(_) => ("held branches rolled back", None),
+        },
     };
     let found = json!({ "gtid": gtid, "decision": decision, "cause": abort_cause });
     show(operator.client.json, &found, &format!("{gtid}: {decision}\n"))?;

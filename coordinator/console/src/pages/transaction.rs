@@ -356,7 +356,7 @@ async fn undecided(
         .find(|one| one.gtid == gtid)
         .map(|one| &one.state);
     let waiting: Vec<_> = match state {
-        Some(InDoubtState::Undecided { branches, .. }) => branches
+        Some(InDoubtState::Undecided { branches, .. } | InDoubtState::Held { branches, .. }) => branches
             .iter()
             .map(|branch| branch.resource.name_or_id())
             .collect(),

@@ -292,7 +292,7 @@ fn in_doubt_row(cluster: &ClusterView, transaction: &InDoubtTransaction) -> Row<
             branches,
         } => (
             history::delivery_badge(branches),
-            recorded_at,
+            *recorded_at,
             branches.iter().map(|branch| &branch.resource).collect(),
             html! { @for reason in branches.iter().filter_map(|branch| waiting_reason(cluster, branch)) { p.muted { (reason) } } },
         ),
@@ -302,9 +302,15 @@ fn in_doubt_row(cluster: &ClusterView, transaction: &InDoubtTransaction) -> Row<
             ..
         } => (
             badge(Tone::Warning, "Undecided"),
-            inquired_since,
+            *inquired_since,
             branches.iter().map(|branch| &branch.resource).collect(),
             html! { p.muted { "Prepared branches hold their locks until the initiator decides or the deadline passes." } },
+        ),
+        InDoubtState::Held { branches, .. } => (
+            badge(Tone::Critical, "Held"),
+            transaction.gtid.began_at(),
+            branches.iter().map(|branch| &branch.resource).collect(),
+            html! { p.muted { "Its database has lost commits, so it waits for an operator. Run " code { "synod restore check" } "." } },
         ),
     };
     let names: Vec<_> = databases.iter().map(|one| one.name_or_id()).collect();
@@ -314,7 +320,7 @@ fn in_doubt_row(cluster: &ClusterView, transaction: &InDoubtTransaction) -> Row<
             link(transaction.gtid),
             state,
             html! { (names.join(", ")) },
-            time(*since),
+            time(since),
         ],
         detail,
     }

@@ -1,6 +1,7 @@
 //! The leader's work after an entry is applied: responding to proposers and delivering outcomes to branches
 //! (the decision and completion phases). The leader starts serving once its own first entry is applied.
 
+use super::contradictions::is_presumed_aborted;
 use super::deliveries::CompletionSource;
 use super::history::DecisionEvent;
 use super::ownership::check_attach;
@@ -60,6 +61,9 @@ impl LeaderState {
                 }
                 self.deliver(cx, gtid, (&decision, first), branches());
                 self.inquiries.unresolved.forget(gtid);
+                if first && is_presumed_aborted(cx.machine, gtid) {
+                    self.restore_recovery.start_new_query();
+                }
                 self.conclude_voting(cx, gtid, &decision);
                 match origin {
                     CommandOrigin::Session(session, request)
@@ -85,6 +89,12 @@ impl LeaderState {
                     SessionResponse::Rejected { request, rejection }
                 };
                 cx.effects.respond(session, response);
+            }
+            (ApplyResult::LossRecorded, CommandOrigin::Session(session, request)) => {
+                self.losses.remove_released(cx.machine);
+                let decision = Decision::Done;
+                cx.effects
+                    .respond(session, SessionResponse::Recorded { request, decision });
             }
             (ApplyResult::MembersChanged, CommandOrigin::Session(session, request)) => {
                 let slot = cx.machine.applied_up_to().0;
@@ -132,6 +142,7 @@ impl LeaderState {
                 ApplyResult::ClocksConfirmed | ApplyResult::RestoreEnded,
                 CommandOrigin::Session(session, request),
             ) => {
+                self.losses.remove_released(cx.machine);
                 // Log time may have been moved back.
                 self.clock = LogClock::new(cx.now.monotonic, cx.machine.timestamp(), cx.machine.watermark());
                 let decision = Decision::Done;
@@ -203,6 +214,7 @@ impl LeaderState {
         self.restore_recovery = RestoreRecovery::new(cx.now.monotonic);
         self.start_backlog(cx);
         self.begin_leases(cx);
+        self.raise_version(cx);
         cx.stats.on_leader(self.paxos.ballot);
         cx.effects.notice(Notice::Leading(self.paxos.ballot));
         if let Some(ahead_ms) = cx.clock.unconfirmed_ms(cx.machine.latest()) {

@@ -13,6 +13,9 @@
 //! | `initiators` | initiators that have lost their session |
 //! | `inquiries` | in-doubt branches that query their outcome |
 //! | `restore_recovery` | recovery of lost outcomes from commit markers after a restore |
+//! | `witnesses` | each database's last acknowledged branch |
+//! | `losses` | the held branches of databases that have lost commits |
+//! | `contradictions` | branches that have committed against an abort |
 //! | `bulk_abort` | transactions to abort while the outcome table is full |
 //! | `deliveries` | delivery of outcomes to branches until they are acknowledged |
 //! | `deadlocks` | the wait-for graph, and the choice of victims |
@@ -25,12 +28,14 @@
 
 mod applied;
 mod bulk_abort;
+mod contradictions;
 mod deadlocks;
 mod deliveries;
 mod history;
 mod initiators;
 pub(crate) mod inquiries;
 mod locks;
+mod losses;
 mod members;
 mod ownership;
 mod proposals;
@@ -41,6 +46,7 @@ mod restore_recovery;
 mod time;
 mod version;
 mod voting;
+mod witnesses;
 
 #[cfg(test)]
 pub(crate) use deadlocks::MAX_EDGES_PER_SESSION;
@@ -77,12 +83,14 @@ pub(crate) use history::History;
 use initiators::Initiators;
 use inquiries::Inquiries;
 use locks::LeaderLockState;
+use losses::Losses;
 use ownership::PendingGrants;
 use queue::{ParkedRequests, ProposalQueue};
 use reads::ReadQueue;
 use restore_recovery::RestoreRecovery;
 use synod_proto::auth::Principal;
-use synod_proto::ids::{ClusterId, InstanceId, ReplicaId, SessionId};
+use synod_proto::ids::{ClusterId, InstanceId, ReplicaId, ResourceId, SessionId};
+use synod_proto::loss::{DatabaseLoss, Witness};
 use synod_proto::session::{Rejection, SessionResponse};
 use synod_proto::version::ProtocolVersion;
 use voting::VoteCollector;
@@ -162,6 +170,8 @@ pub(crate) struct LeaderState {
     voting: VoteCollector,
     inquiries: Inquiries,
     restore_recovery: RestoreRecovery,
+    witnesses: BTreeMap<ResourceId, Witness>,
+    losses: Losses,
     bulk_abort: BulkAbort,
     initiators: Initiators,
     deliveries: Deliveries,
@@ -177,6 +187,8 @@ pub(crate) struct LeaderState {
     should_step_down: bool,
     /// The protocol version that all members support, if newer than the log's, and since when they have.
     newer_since: Option<(ProtocolVersion, Timestamp)>,
+    /// Whether this is the first leader of a new or a restored cluster.
+    is_founder: bool,
 }
 
 /// For the model checker: excludes instants. See
@@ -194,6 +206,8 @@ impl Hash for LeaderState {
             voting,
             inquiries,
             restore_recovery,
+            witnesses,
+            losses,
             bulk_abort,
             initiators,
             deliveries,
@@ -205,6 +219,7 @@ impl Hash for LeaderState {
             watermark_sent_at: _,
             should_step_down,
             newer_since: _,
+            is_founder: _,
         } = self;
         (paxos, queue, clock, first_own_slot, is_serving, parked, reads).hash(state);
         (
@@ -218,7 +233,7 @@ impl Hash for LeaderState {
             clients,
         )
             .hash(state);
-        (initiators, should_step_down).hash(state);
+        (initiators, should_step_down, witnesses, losses).hash(state);
     }
 }
 
@@ -236,6 +251,8 @@ impl LeaderState {
             voting: VoteCollector::default(),
             inquiries: Inquiries::default(),
             restore_recovery: RestoreRecovery::new(now),
+            witnesses: BTreeMap::new(),
+            losses: Losses::default(),
             bulk_abort: BulkAbort::default(),
             initiators: Initiators::default(),
             deliveries: Deliveries::new(seed),
@@ -247,6 +264,7 @@ impl LeaderState {
             watermark_sent_at: now,
             should_step_down: false,
             newer_since: None,
+            is_founder: machine.cluster_id().is_none() || machine.outcomes().is_loss_open(),
         }
     }
 
@@ -380,6 +398,7 @@ impl LeaderState {
         self.inquiries.close_session(session);
         self.initiators.close_session(session);
         self.waits.close_session(session);
+        self.losses.close_session(session);
         self.locks.close_session(session);
     }
 
@@ -440,11 +459,27 @@ impl LeaderState {
     }
 
     pub(crate) fn databases(&self, machine: &StateMachine) -> Vec<DatabaseStatus> {
-        self.deliveries.databases(machine.databases())
+        let mut other_hazards = BTreeMap::new();
+        for resource in self.other_hazards(machine) {
+            *other_hazards.entry(resource).or_default() += 1;
+        }
+        self.deliveries.databases(machine.databases(), &other_hazards)
     }
 
-    pub(crate) fn hazard_count(&self) -> usize {
-        self.deliveries.hazard_count()
+    pub(crate) fn hazard_count(&self, machine: &StateMachine) -> usize {
+        self.deliveries.hazard_count() + self.other_hazards(machine).count()
+    }
+
+    /// Returns the database of each hazard that concerns no delivery.
+    fn other_hazards(&self, machine: &StateMachine) -> impl Iterator<Item = ResourceId> {
+        let contradictions = machine.losses().contradictions().values();
+        self.losses
+            .resources()
+            .chain(contradictions.map(|one| one.resource))
+    }
+
+    pub(crate) fn losses(&self, machine: &StateMachine) -> Vec<DatabaseLoss> {
+        self.losses.list(machine)
     }
 
     pub(crate) fn lock_waiter_count(&self) -> usize {

@@ -54,6 +54,7 @@ impl LeaderState {
             }
             SessionRequest::Locks { body, .. } => return self.check_lease(machine.locks(), principal, body),
             SessionRequest::Voted(vote) => vote.resource,
+            SessionRequest::Loss(report) => report.resource,
             SessionRequest::Waiting(report) => report.resource,
             SessionRequest::Progress(progress) => match progress.lock_wait {
                 Some((resource, _)) => resource,

@@ -4,7 +4,7 @@ use super::history::{DecisionEvent, PendingReport};
 use super::ownership::check_required_locks;
 use super::queue::CommandOrigin;
 use super::reads::ReadQuery;
-use super::requests::{Requester, invalid, missing_audit_info, overloaded};
+use super::requests::{Requester, invalid, missing_audit_info, overloaded, validate_audit_info};
 use super::{LeaderContext, LeaderState};
 use crate::authorization::{Action, authorize};
 use crate::effects::{Effects, Unsynced};
@@ -18,7 +18,10 @@ use synod_proto::command::{Decide, Proposal};
 use synod_proto::ids::{Gtid, SessionId};
 use synod_proto::limits::{MAX_BRANCHES, MAX_DEADLINE_MS, MAX_TEXT_BYTES};
 use synod_proto::routing::{RoutedBranch, RoutingHints};
-use synod_proto::session::{AbortCause, Decision, Rejection, SessionRequest, SessionResponse, SharedBranch};
+use synod_proto::session::{
+    AbortCause, Decision, Outcome, Rejection, SessionRequest, SessionResponse, SharedBranch,
+};
+use synod_proto::text::AuditInfo;
 
 /// A full outcome table still accepts operator aborts, up to its limit divided by this number beyond the
 /// limit. Nothing else can abort a transaction whose start time is in the future.
@@ -41,6 +44,11 @@ impl LeaderState {
                 true => stamp_author(principal, cause)?,
                 // An application's text can contain personal data, which the log and its backups would keep (T31).
                 false => cause.text.clear(),
+            }
+            if is_by_operator && self.needs_resolution(cx.machine, decide.gtid) {
+                let (author, reason) = cause.text.split_once(": ").ok_or_else(missing_audit_info)?;
+                let audit_info = validate_audit_info(AuditInfo::new(author, reason))?;
+                return self.resolve_held(cx, requester, (decide.gtid, Outcome::Aborted), audit_info);
             }
             command = decide.encode();
         }

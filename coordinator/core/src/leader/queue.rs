@@ -13,6 +13,7 @@ use bytes::Bytes;
 use synod_proto::auth::Principal;
 use synod_proto::command::{Command, MAX_DELIVERED_GTIDS, MembershipChange};
 use synod_proto::ids::{Gtid, LeaseId, RequestId, ResourceId, SessionId};
+use synod_proto::loss::{LossCommand, MAX_LOSS_DATABASES, Witness};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Rejection, SessionRequest};
 use synod_proto::text::AuditInfo;
@@ -93,6 +94,8 @@ pub(crate) struct ProposalQueue {
     /// Fully acknowledged transactions, which are logged in batches.
     delivered: Vec<Gtid>,
     delivered_is_due: bool,
+    /// The witnesses that have changed, which are logged beside `delivered`.
+    witnesses: BTreeMap<ResourceId, Witness>,
     /// Origins by slot, in command order. Entries recovered in phase 1 have none.
     in_flight: BTreeMap<Slot, Vec<CommandOrigin>>,
     /// Set while the waiting commands are held back for a larger entry.
@@ -197,6 +200,10 @@ impl ProposalQueue {
         self.delivered.push(gtid);
     }
 
+    pub(super) fn push_witness(&mut self, resource: ResourceId, witness: Witness) {
+        self.witnesses.insert(resource, witness);
+    }
+
     /// Completed deliveries are piggybacked on other commands. They get an entry of their own only after a
     /// heartbeat.
     pub(super) fn on_heartbeat(&mut self) {
@@ -227,10 +234,15 @@ impl ProposalQueue {
             let count = self.delivered.len().min(MAX_DELIVERED_GTIDS);
             let rest = self.delivered.split_off(count);
             let gtids = core::mem::replace(&mut self.delivered, rest);
-            let command = Command::Delivered(gtids).encode();
-            bytes += command.len();
-            commands.push(command);
-            origins.push(CommandOrigin::Internal);
+            let witnesses = core::iter::from_fn(|| self.witnesses.pop_first());
+            let witnesses: Vec<_> = witnesses.take(MAX_LOSS_DATABASES).collect();
+            let witnesses = (!witnesses.is_empty()).then_some(Command::Loss(LossCommand::Witness(witnesses)));
+            for command in [Command::Delivered(gtids)].into_iter().chain(witnesses) {
+                let command = command.encode();
+                bytes += command.len();
+                commands.push(command);
+                origins.push(CommandOrigin::Internal);
+            }
             self.delivered_is_due = !self.delivered.is_empty() && self.delivered_is_due;
         }
         while let Some((command, _)) = self.waiting.front() {

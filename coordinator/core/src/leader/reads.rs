@@ -4,10 +4,10 @@
 
 use super::queue::MAX_PARKED;
 use super::requests::{Requester, not_delivered, not_found};
-use super::{LeaderContext, LeaderState};
+use super::{LeaderContext, LeaderState, contradictions};
 use crate::state_machine::outcomes::OutcomeRecord;
 use crate::state_machine::queries::MAX_LIST_BRANCHES;
-use alloc::collections::VecDeque;
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
 use synod_proto::auth::Principal;
@@ -211,8 +211,8 @@ impl LeaderState {
         }
     }
 
-    /// Returns a page of in-doubt transactions: unacknowledged commits from the log, and this leader's
-    /// unresolved inquiries.
+    /// Returns a page of in-doubt transactions: unacknowledged commits and contradictions from the log, and this
+    /// leader's unresolved inquiries and held branches.
     fn page_in_doubt(&self, cx: &LeaderContext<'_>, after: Option<Gtid>, max_count: usize) -> InDoubtPage {
         let (machine, unresolved) = (cx.machine, &self.inquiries.unresolved);
         let outcomes = machine.outcomes();
@@ -223,19 +223,27 @@ impl LeaderState {
         let undecided = undecided.filter(|(gtid, _)| {
             outcomes.record(*gtid).is_none() && outcomes.outcome_without_record(*gtid).is_none()
         });
-        let mut transactions: Vec<InDoubtTransaction> = unfinished
-            .take(max_count)
-            .chain(undecided.take(max_count))
-            .map(|(gtid, state)| InDoubtTransaction { gtid, state })
-            .collect();
-        transactions.sort_by_key(|one| one.gtid);
-        transactions.truncate(max_count);
+        let exceptional = self
+            .losses
+            .in_doubt(machine)
+            .chain(contradictions::in_doubt(machine));
+        // A transaction has one state, and a later one here replaces an earlier one.
+        let mut states = BTreeMap::new();
+        states.extend(unfinished.take(max_count).chain(undecided.take(max_count)));
+        states.extend(exceptional.filter(|(gtid, _)| Some(*gtid) > after));
+        let transactions = states
+            .into_iter()
+            .map(|(gtid, state)| InDoubtTransaction { gtid, state });
+        let mut transactions: Vec<InDoubtTransaction> = transactions.take(max_count).collect();
         let mut branch_count = 0;
         let within_limit = transactions.iter().take_while(|one| {
             let fits = branch_count < MAX_LIST_BRANCHES;
             branch_count += match &one.state {
                 InDoubtState::Unfinished { branches, .. } => branches.len(),
                 InDoubtState::Undecided {
+                    branches, committed, ..
+                }
+                | InDoubtState::Held {
                     branches, committed, ..
                 } => branches.len() + committed.len(),
             };
@@ -248,6 +256,7 @@ impl LeaderState {
             inquiries_since: unresolved.since(),
             inquiries_dropped_count: unresolved.dropped_count(),
             restore: self.open_restore(cx),
+            losses: self.open_losses(cx),
         }
     }
 

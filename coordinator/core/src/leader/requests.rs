@@ -19,8 +19,10 @@ use synod_proto::database::Database;
 use synod_proto::history::HistoryEventKind;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
 use synod_proto::limits::MAX_RESOURCES;
+use synod_proto::loss::LossCommand;
 use synod_proto::session::{
-    AbortCause, CompletionStatus, OperatorAction, Rejection, SessionRequest, SessionResponse,
+    AbortCause, CompletionStatus, OperatorAction, Outcome, Rejection, SessionRequest, SessionResponse,
+    UNKNOWN_TIME,
 };
 use synod_proto::text::{AuditInfo, truncate_text};
 
@@ -128,7 +130,10 @@ impl LeaderState {
                 cluster_id,
                 deadline,
             } => self.on_inquire(cx, (session, principal), (branch, resource), cluster_id, deadline),
-            SessionRequest::Acknowledge { branch, resource } => self.on_acknowledge(cx, branch, resource),
+            SessionRequest::Acknowledge { branch, resource } => {
+                self.on_acknowledge(cx, session, branch, resource)
+            }
+            SessionRequest::Loss(report) => self.on_loss_report(cx, session, report),
             SessionRequest::Hazard {
                 branch,
                 resource,
@@ -214,10 +219,18 @@ impl LeaderState {
                 Command::Settle(branch, audit_info)
             }
             OperatorAction::ConfirmClocks => Command::ConfirmClocks(self.time_to_confirm(cx)?, audit_info),
+            OperatorAction::CommitLost(gtid) if self.needs_resolution(cx.machine, gtid) => {
+                return self.resolve_held(cx, requester, (gtid, Outcome::Committed), audit_info);
+            }
             OperatorAction::CommitLost(gtid) => {
                 self.check_inquiry_grace_elapsed(cx)?;
                 let branches = self.inquiries.unresolved.to_commit(gtid);
-                if branches.is_empty() || !cx.machine.outcomes().may_be_lost(gtid) {
+                let may_be_lost = cx.machine.outcomes().may_be_lost(gtid);
+                // The coordinator was restored too, so the held branches need a verdict besides the outcome.
+                if may_be_lost && self.losses.is_waiting(cx.machine, gtid) {
+                    let resolve = LossCommand::Resolve(gtid, Outcome::Committed, audit_info.clone());
+                    self.push_internal(cx, &Command::Loss(resolve))?;
+                } else if branches.is_empty() || !may_be_lost {
                     return Err(invalid(format!(
                         "{gtid} has no in-doubt branch whose outcome was lost in a restore; see `synod \
                          txn list --in-doubt`"
@@ -227,7 +240,14 @@ impl LeaderState {
             }
             OperatorAction::EndRestore => {
                 self.check_release(cx)?;
-                Command::EndRestore(audit_info)
+                match self.release_command(cx.machine, &audit_info)? {
+                    Some(release) if cx.machine.outcomes().lost().is_none() => release,
+                    Some(release) => {
+                        self.push_internal(cx, &release)?;
+                        Command::EndRestore(audit_info)
+                    }
+                    None => Command::EndRestore(audit_info),
+                }
             }
             OperatorAction::SetOwner(resource, owner) => Command::SetOwner(resource, owner, audit_info),
             OperatorAction::ChangeMember(action, replica) => {
@@ -319,10 +339,17 @@ impl LeaderState {
     ) {
         // Respond first: a session accepts no delivery until it knows that it is attached.
         let cluster_id = cx.cluster_id();
+        let witness = |id: &ResourceId| Some((*id, self.witness(cx.machine, *id)?));
         let attached = SessionResponse::Attached {
             request,
             cluster_id,
             restore_count: cx.machine.restore_count(),
+            lost_up_to: cx
+                .machine
+                .outcomes()
+                .lost()
+                .map(|lost| lost.up_to.unwrap_or(UNKNOWN_TIME)),
+            witnesses: resources.iter().filter_map(witness).collect(),
         };
         cx.effects.respond(session, attached);
         let instance = self.instance_of(session);
@@ -334,15 +361,26 @@ impl LeaderState {
         }
     }
 
-    fn on_acknowledge(&mut self, cx: &mut LeaderContext<'_>, branch: BranchId, resource: ResourceId) {
+    fn on_acknowledge(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        session: SessionId,
+        branch: BranchId,
+        resource: ResourceId,
+    ) {
+        let is_proof = self.note_proof(cx, branch, resource);
         if self.finish(cx, branch, CompletionSource::Database(resource)) {
+            // A server with a loss may be a clone, whose commits the original must not be asked for.
+            if !self.losses.is_reported_by(resource, session) {
+                self.note_witness(cx, branch, resource);
+            }
             self.record_event(
                 cx,
                 resource,
                 cx.now.wall,
                 HistoryEventKind::BranchCommitted(branch),
             );
-        } else if !self.note_proof(cx, branch, resource) {
+        } else if !is_proof {
             // The branch already acknowledged, possibly to a previous leader, or this is not its database.
             cx.ignore(IgnoreReason::UnknownDelivery);
         }
@@ -375,6 +413,7 @@ impl LeaderState {
         match self.deliveries.note_hazard(branch, resource, text.clone()) {
             Some(true) => cx.effects.notice(Notice::Hazard { branch, text }),
             Some(false) => {}
+            None if self.note_contradiction(cx, branch, resource) => {}
             None => cx.ignore(IgnoreReason::UnknownDelivery),
         }
     }

@@ -4,7 +4,11 @@
 //! transaction may have committed its branch before the loss, and has a commit marker to prove it. The log no
 //! longer records which databases took part, so the leader queries every connected database. A missing marker
 //! does not imply an abort: the database may have deleted it.
+//!
+//! The same query finds proofs for the held branches of a restored database (T34), and contradictions of an operator's
+//! aborts (T35).
 
+use super::contradictions::is_presumed_aborted;
 use super::inquiries::MAX_UNRESOLVED;
 use super::requests::invalid;
 use super::{LeaderContext, LeaderState};
@@ -16,6 +20,7 @@ use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
 use synod_proto::ids::{BranchId, Gtid, ResourceId};
 use synod_proto::limits::{MAX_PAGE_SIZE, MAX_PROVE_GTIDS};
+use synod_proto::loss::PendingLosses;
 use synod_proto::session::{PendingRestore, Rejection, SessionResponse, UnreportedDatabase};
 
 const _: () = assert!(MAX_UNRESOLVED <= MAX_PROVE_GTIDS);
@@ -105,7 +110,10 @@ impl LeaderState {
     /// Queries every database that has not responded to the current query.
     pub(super) fn query_commit_markers(&mut self, cx: &mut LeaderContext<'_>) {
         let outcomes = cx.machine.outcomes();
-        if !self.is_serving || outcomes.lost().is_none() {
+        let presumed_aborts = || cx.machine.losses().presumed_aborts(cx.machine.timestamp());
+        let has_question =
+            outcomes.lost().is_some() || !self.losses.is_empty() || presumed_aborts().next().is_some();
+        if !self.is_serving || !has_question {
             return;
         }
         let mut due = Vec::new();
@@ -119,7 +127,8 @@ impl LeaderState {
         }
         let undecided = self.inquiries.unresolved.gtids();
         let lost = undecided.filter(|gtid| outcomes.may_be_lost(*gtid) && outcomes.record(*gtid).is_none());
-        let gtids: Vec<Gtid> = lost.collect();
+        let gtids = lost.chain(self.losses.gtids()).chain(presumed_aborts());
+        let gtids: Vec<Gtid> = gtids.take(MAX_PROVE_GTIDS).collect();
         for (resource, session) in due {
             let prove = SessionResponse::Prove {
                 resource,
@@ -130,23 +139,45 @@ impl LeaderState {
         }
     }
 
-    /// Handles an acknowledgement of a commit that this leader is not delivering. Returns whether it proves a
-    /// lost outcome.
+    /// Handles an acknowledgement as evidence of a commit. Returns whether it concerns a transaction that waits after a restore,
+    /// or that an operator has aborted then.
     pub(super) fn note_proof(
         &mut self,
-        cx: &LeaderContext<'_>,
+        cx: &mut LeaderContext<'_>,
         branch: BranchId,
         resource: ResourceId,
     ) -> bool {
+        if is_presumed_aborted(cx.machine, branch.gtid) {
+            return self.note_contradiction(cx, branch, resource);
+        }
         let outcomes = cx.machine.outcomes();
-        outcomes.may_be_lost(branch.gtid)
+        let is_held = self.losses.note_committed(branch, resource);
+        let is_lost = outcomes.may_be_lost(branch.gtid)
             && outcomes.record(branch.gtid).is_none()
-            && self.inquiries.unresolved.note_committed(branch, resource)
+            && self.inquiries.unresolved.note_committed(branch, resource);
+        is_held || is_lost
     }
 
     /// Returns the information that an operator needs to resolve lost outcomes.
     pub(super) fn open_restore(&self, cx: &LeaderContext<'_>) -> Option<PendingRestore> {
         let LostRange { from, up_to } = cx.machine.outcomes().lost()?;
+        let unreported = self.unreported(cx);
+        Some(PendingRestore {
+            from,
+            up_to,
+            unreported,
+        })
+    }
+
+    /// Returns the information that an operator needs to resolve held branches.
+    pub(super) fn open_losses(&self, cx: &LeaderContext<'_>) -> Option<PendingLosses> {
+        (!self.losses.is_empty()).then(|| PendingLosses {
+            losses: self.losses.list(cx.machine),
+            unreported: self.unreported(cx),
+        })
+    }
+
+    fn unreported(&self, cx: &LeaderContext<'_>) -> Vec<UnreportedDatabase> {
         let databases = cx.machine.databases().all();
         let unresponsive = databases.filter(|database| !self.restore_recovery.has_responded(database.id));
         let unresponsive = unresponsive.take(MAX_PAGE_SIZE as usize);
@@ -154,11 +185,7 @@ impl LeaderState {
             is_connected: !self.deliveries.sessions_of(database.id).is_empty(),
             database,
         });
-        Some(PendingRestore {
-            from,
-            up_to,
-            unreported: unresponsive.collect(),
-        })
+        unresponsive.collect()
     }
 
     /// Checks that branches have had time to inquire. An operator command resolves only those that have
@@ -173,10 +200,10 @@ impl LeaderState {
         ))
     }
 
-    /// Checks that an operator may abort a transaction that has no record. Proofs are not in the log, so a new
+    /// Checks that an operator may abort a transaction that has no record, or its held branches. Proofs are not in the log, so a new
     /// leader must first have had time to collect them again.
     pub(super) fn check_operator_abort(&self, cx: &LeaderContext<'_>, gtid: Gtid) -> Result<(), Rejection> {
-        if self.inquiries.unresolved.is_proven(gtid) {
+        if self.inquiries.unresolved.is_proven(gtid) || self.losses.is_proven(gtid) {
             return Err(invalid(format!(
                 "{gtid} has already committed in another database; use `--commit` to commit its in-doubt \
                  branches"

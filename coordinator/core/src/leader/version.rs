@@ -3,7 +3,7 @@
 //!
 //! The entry that raises the version stops every replica whose binary does not support it. The leader
 //! therefore proposes it only after all members, including learners, have supported the version for a minute.
-//! Like a membership change, the entry is a barrier, so no member can join meanwhile.
+//! A new or restored cluster has no binary to return to, and does not wait. Like a membership change, the entry is a barrier, so no member can join meanwhile.
 
 use super::requests::invalid;
 use super::{LeaderContext, LeaderState};
@@ -22,9 +22,10 @@ const RAISED_AFTER_US: u64 = 60_000_000;
 
 impl LeaderState {
     pub(super) fn raise_version(&mut self, cx: &mut LeaderContext<'_>) {
-        let known = self
-            .common_version(cx)
-            .filter(|known| *known > cx.machine.version());
+        let common = self.common_version(cx);
+        // A later upgrade of this cluster can be undone like any other.
+        self.is_founder &= common.is_none_or(|common| common > cx.machine.version());
+        let known = common.filter(|known| *known > cx.machine.version());
         let Some(known) = known.filter(|_| self.is_serving) else {
             self.newer_since = None;
             return;
@@ -32,7 +33,8 @@ impl LeaderState {
         let now = cx.now.monotonic;
         let before = self.newer_since.filter(|(version, _)| *version == known);
         let (_, since) = *self.newer_since.insert(before.unwrap_or((known, now)));
-        if now.since(since) >= RAISED_AFTER_US && !self.has_barrier() {
+        let is_due = now.since(since) >= RAISED_AFTER_US || self.is_founder;
+        if is_due && !self.has_barrier() {
             self.queue.push_version(known);
             cx.effects.notice(Notice::RaisingVersion(known));
         }

@@ -54,8 +54,10 @@ pub struct CoreStatus {
     /// not.
     pub next_expiry_in_ms: Option<u64>,
     pub unfinished_count: usize,
-    /// Number of branches with a reported heuristic hazard. Known only to the leader.
+    /// Number of branches with a reported heuristic hazard, and of `losses`. Known only to the leader.
     pub hazard_count: usize,
+    /// The databases that have gone back in time. Known only to the leader.
+    pub losses: Vec<synod_proto::loss::DatabaseLoss>,
     /// Number of attached sessions. Nonzero only on the leader.
     pub session_count: usize,
     pub lease_count: usize,
@@ -217,7 +219,8 @@ impl Replica {
             max_outcomes: self.config.limits.max_outcomes,
             next_expiry_in_ms: outcomes.next_expiry_in(watermark),
             unfinished_count: outcomes.unfinished_count(),
-            hazard_count: leadership.map_or(0, LeaderState::hazard_count),
+            hazard_count: leadership.map_or(0, |leader| leader.hazard_count(machine)),
+            losses: leadership.map_or_else(Vec::new, |leader| leader.losses(machine)),
             session_count: leadership.map_or(0, LeaderState::session_count),
             lease_count: machine.locks().lease_count(),
             lock_count: machine.locks().lock_count(),

@@ -6,12 +6,14 @@ use crate::paxos::Slot;
 use alloc::collections::VecDeque;
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::vec::Vec;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use synod_proto::command::{Command, Decide, MembershipChange, Proposal};
 use synod_proto::ids::UnixMillis;
 use synod_proto::locks::LockCommand;
-use synod_proto::session::AbortKind;
+use synod_proto::loss::LossCommand;
+use synod_proto::session::{AbortKind, Outcome};
 use synod_proto::text::AuditInfo;
 
 const MAX_RECORDS: usize = 10_000;
@@ -118,6 +120,14 @@ impl AuditRecord {
                 return format!("{author} aborted {gtid}: {reason}");
             }
             Command::CommitLost(gtid, ..) => format!("committed {gtid}, whose outcome was lost in a restore"),
+            Command::Loss(LossCommand::Resolve(gtid, outcome, _)) => match outcome {
+                Outcome::Committed => format!("committed the held branches of {gtid}"),
+                Outcome::Aborted => format!("rolled back the held branches of {gtid}"),
+            },
+            Command::Loss(LossCommand::Release(losses, _)) => {
+                let ids: Vec<String> = losses.iter().map(|(resource, _)| resource.to_string()).collect();
+                format!("accepted the lost commits of database {}", ids.join(", "))
+            }
             Command::EndRestore(_) => "ended the restore".to_string(),
             Command::ConfirmClocks(time, _) => format!("confirmed the clocks at Unix time {} ms", time.0),
             Command::ChangeMembers(change, _) => {
@@ -159,7 +169,6 @@ pub(crate) fn is_operator_abort(decide: &Decide) -> bool {
 mod tests {
     use super::*;
     use alloc::vec;
-    use alloc::vec::Vec;
     use synod_proto::ids::{CallId, ExecutionId, Gtid, ReplicaId};
 
     fn end(number: u64) -> Command {

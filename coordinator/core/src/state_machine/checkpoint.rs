@@ -7,6 +7,7 @@
 //! A checksum does not show that Synod wrote a checkpoint. The decoder therefore also checks the invariants that the
 //! state machine relies on, so that an invalid state is rejected instead of causing a panic later.
 
+use super::losses::LossState;
 use super::outcome_table::TimeBucket;
 use super::{MAX_COUNTER, StateMachine};
 use alloc::borrow::Cow;
@@ -50,7 +51,26 @@ impl StateMachine {
             }
             Some(part.freeze())
         });
-        core::iter::once_with(move || codec::encode(&first)).chain(outcomes)
+        core::iter::once_with(move || first.encode_first_chunk()).chain(outcomes)
+    }
+
+    fn encode_first_chunk(&self) -> Bytes {
+        match self.version >= ProtocolVersion::LOSSES {
+            true => codec::encode(&(self, &self.losses)),
+            false => codec::encode(self),
+        }
+    }
+
+    fn decode_first_chunk(chunk: &[u8], version: ProtocolVersion) -> Result<Self, codec::Error> {
+        let (machine, losses) = match version >= ProtocolVersion::LOSSES {
+            true => codec::decode(chunk)?,
+            false => (codec::decode(chunk)?, LossState::default()),
+        };
+        Ok(Self {
+            losses,
+            version,
+            ..machine
+        })
     }
 
     /// Checks the first chunk. Time buckets check themselves.
@@ -85,10 +105,7 @@ impl StateDecoder {
     /// Fails if the bytes are not a checkpoint chunk in this format.
     pub fn push_chunk(&mut self, part: &[u8]) -> Result<(), codec::Error> {
         let Some(machine) = &mut self.machine else {
-            let machine = StateMachine {
-                version: self.version,
-                ..codec::decode(part)?
-            };
+            let machine = StateMachine::decode_first_chunk(part, self.version)?;
             if !machine.is_valid() {
                 return Err(codec::Error::DeserializeBadEncoding);
             }
@@ -136,7 +153,7 @@ mod tests {
         let mut machine = StateMachine::default();
         assert_eq!(
             (machine.format(), read_back(&machine)),
-            (FORMAT, Some(machine.clone()))
+            (ProtocolVersion::FIRST.0, Some(machine.clone()))
         );
         let raise = Command::RaiseVersion(NEWER).encode();
         let value = entry::encode(UnixMillis(9), UnixMillis(3), &[raise]);

@@ -7,6 +7,7 @@
 //! | [`outcomes`] | the outcome of each transaction | `Decide`, `Delivered`, `Settle`, `AbortBefore`, `CommitLost`, `EndRestore`, the watermark |
 //! | [`databases`] | the databases that may take part, and their owners | `Attach`, `SetOwner` |
 //! | [`locks`] | leases, locks and values | `Locks`; a commit that requires locks, and its `Delivered` |
+//! | [`losses`] | what detects and resolves a database's lost commits | `Loss`, `Settle`; an operator's abort during a restore |
 //! | [`members`](crate::paxos::members) | cluster membership | `ChangeMembers` |
 //! | [`audit`] | the audit log | operator commands |
 //!
@@ -23,6 +24,7 @@ mod compressed;
 pub mod databases;
 mod digest;
 pub mod locks;
+pub mod losses;
 mod outcome_table;
 pub mod outcomes;
 pub(crate) mod queries;
@@ -43,12 +45,13 @@ use core::hash::{Hash, Hasher};
 use databases::DatabaseRegistry;
 use digest::{mix, mix_bytes};
 use locks::LockTable;
+use losses::LossState;
 use outcomes::OutcomeState;
 use serde::{Deserialize, Serialize};
 use synod_proto::command::{Command, Decide, Proposal};
 use synod_proto::ids::{BranchId, ClaimId, ClusterId, Gtid, LeaseId, ReplicaId, ResourceId, UnixMillis};
 use synod_proto::locks::LockServiceResponse;
-use synod_proto::session::{AbortCause, AbortKind, Decision};
+use synod_proto::session::{AbortCause, AbortKind, Decision, Outcome};
 use synod_proto::version::ProtocolVersion;
 
 /// Slots skipped by a restore: more than a cluster can fill between a backup and its loss (115 days at 10,000
@@ -77,6 +80,9 @@ pub struct StateMachine {
     outcomes: OutcomeState,
     locks: LockTable,
     diagnostics: Diagnostics,
+    /// In a checkpoint, this follows the other fields, in the formats that have it.
+    #[serde(skip)]
+    losses: LossState,
     /// Not serialized: it follows from the checkpoint format.
     #[serde(skip)]
     version: ProtocolVersion,
@@ -122,6 +128,8 @@ pub enum ApplyResult {
     OwnerSet(ResourceId, bool),
     ClocksConfirmed,
     RestoreEnded,
+    /// Result of a `Loss`.
+    LossRecorded,
     MembersChanged,
     Locks(LockServiceResponse),
     /// A lock claim was queued.
@@ -216,6 +224,11 @@ impl StateMachine {
     #[must_use]
     pub fn locks(&self) -> &LockTable {
         &self.locks
+    }
+
+    #[must_use]
+    pub fn losses(&self) -> &LossState {
+        &self.losses
     }
 
     /// Returns the membership for subsequent slots, as far as the log defines it.
@@ -316,6 +329,7 @@ impl StateMachine {
             Command::Decide(decide) if Some(decide.cluster_id) != self.cluster_id => {
                 ApplyResult::ForeignClusterId
             }
+            Command::Decide(decide) if audit::is_operator_abort(&decide) => self.apply_operator_abort(decide),
             Command::Decide(decide) if decide.required_locks.is_empty() => {
                 self.outcomes
                     .apply_decide(decide.gtid, decide.proposal, self.timestamp)
@@ -326,7 +340,13 @@ impl StateMachine {
                 self.outcomes.apply_delivered(&gtids)
             }
             Command::Locks(change) => self.locks.apply(change),
-            Command::Settle(branch, _) => ApplyResult::Settled(branch, self.outcomes.settle(branch)),
+            Command::Settle(branch, _) => {
+                ApplyResult::Settled(branch, self.losses.settle(branch) || self.outcomes.settle(branch))
+            }
+            Command::Loss(command) => {
+                self.losses.apply(command, self.timestamp);
+                ApplyResult::LossRecorded
+            }
             Command::AbortBefore(time) => self.outcomes.apply_abort_before(time),
             Command::Attach(databases, claimant) => self.databases.apply_attach(databases, claimant.as_ref()),
             Command::SetOwner(resource, owner, _) => self.databases.apply_set_owner(resource, owner),
@@ -348,6 +368,16 @@ impl StateMachine {
                 ApplyResult::Nothing
             }
         }
+    }
+
+    /// Applies an operator's abort. If a restore may have lost the real outcome, a database can still contradict it (T35).
+    fn apply_operator_abort(&mut self, Decide { gtid, proposal, .. }: Decide) -> ApplyResult {
+        let applied = self.outcomes.apply_decide(gtid, proposal, self.timestamp);
+        let is_first = matches!(applied, ApplyResult::Outcome { first: true, .. });
+        if is_first && self.outcomes.may_be_lost(gtid) && self.version >= ProtocolVersion::LOSSES {
+            self.losses.resolve(gtid, Outcome::Aborted, self.timestamp);
+        }
+        applied
     }
 
     /// Applies a proposal that requires locks. A commit becomes an abort if one is not held; otherwise it

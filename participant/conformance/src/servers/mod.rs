@@ -1,5 +1,6 @@
 //! PostgreSQL, MySQL and MariaDB test servers, started from locally installed binaries.
 
+mod backup;
 mod environment;
 mod replication;
 #[cfg(test)]

@@ -16,7 +16,8 @@ use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
 use core::time::Duration;
 use synod_proto::database::Database;
-use synod_proto::ids::{ClusterId, RequestId, ResourceId};
+use synod_proto::ids::{ClusterId, RequestId, ResourceId, UnixMillis};
+use synod_proto::loss::Witness;
 use synod_proto::session::{Rejection, SessionRequest};
 use synod_proto::time::{Now, TimeoutScale, Timestamp};
 
@@ -44,6 +45,16 @@ enum ConnectionState {
     Serving { last_received: Timestamp },
 }
 
+/// The fields of [`SessionResponse::Attached`](synod_proto::session::SessionResponse::Attached).
+#[derive(Clone, Debug, Hash)]
+pub(super) struct Acceptance {
+    pub(super) request: RequestId,
+    pub(super) cluster_id: ClusterId,
+    pub(super) restore_count: u32,
+    pub(super) lost_up_to: Option<UnixMillis>,
+    pub(super) witnesses: Vec<(ResourceId, Witness)>,
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct SessionConnection {
     state: ConnectionState,
@@ -57,7 +68,7 @@ pub(super) struct SessionConnection {
     /// The databases offered by each pending `Attach` request on this stream.
     attachments: BTreeMap<RequestId, Vec<ResourceId>>,
     /// The response to the first `Attach`, deferred until every database has recorded the restore.
-    deferred_attach: Option<(RequestId, ClusterId, u32)>,
+    deferred_attach: Option<Acceptance>,
     /// Replica addresses learned from the last leader, excluding the configured ones.
     discovered: Vec<String>,
     next_address: usize,
@@ -77,7 +88,7 @@ impl Hash for SessionConnection {
     fn hash<H: Hasher>(&self, state: &mut H) {
         core::mem::discriminant(&self.state).hash(state);
         (self.id, &self.address, self.previous, &self.attachments).hash(state);
-        (self.deferred_attach, &self.discovered, self.next_address).hash(state);
+        (&self.deferred_attach, &self.discovered, self.next_address).hash(state);
         (&self.hint, self.hop_count).hash(state);
     }
 }
@@ -193,7 +204,12 @@ impl Session {
         self.attach(request, resources, effects);
     }
 
-    fn attach(&mut self, request: RequestId, resources: Vec<ResourceId>, effects: &mut Vec<SessionEffect>) {
+    pub(super) fn attach(
+        &mut self,
+        request: RequestId,
+        resources: Vec<ResourceId>,
+        effects: &mut Vec<SessionEffect>,
+    ) {
         let database = |id: &ResourceId| Database {
             id: *id,
             name: self
@@ -209,6 +225,11 @@ impl Session {
             instance: (!self.config.is_tool).then_some(self.instance),
             for_recovery: self.config.is_tool,
         }));
+        for resource in &resources {
+            if let Some(state) = self.resources.get_mut(resource) {
+                state.server.on_offered(request);
+            }
+        }
         self.connection.attachments.insert(request, resources);
     }
 
@@ -216,10 +237,15 @@ impl Session {
         &mut self,
         now: Now,
         connection: ConnectionId,
-        request: RequestId,
-        (cluster_id, restore_count): (ClusterId, u32),
+        acceptance: Acceptance,
         effects: &mut Vec<SessionEffect>,
     ) {
+        let Acceptance {
+            request,
+            cluster_id,
+            restore_count,
+            ..
+        } = acceptance;
         if connection != self.connection.id {
             return effects.push(SessionEffect::Ignored(SessionIgnoreReason::StaleConnection));
         }
@@ -227,7 +253,7 @@ impl Session {
             return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownRequest));
         };
         if self.connection.serving().is_some() {
-            return self.mark_attached(&offered, effects);
+            return self.on_accepted(now, &offered, &acceptance, effects);
         }
         if self.cluster_id.is_some_and(|expected| expected != cluster_id) {
             let reason = self.report_foreign(cluster_id, effects);
@@ -247,7 +273,7 @@ impl Session {
             // Attachment resumes once every database has persisted the count. If that times out, the
             // connection timer closes the stream and the next attachment retries.
             self.connection.attachments.insert(request, offered);
-            self.connection.deferred_attach = Some((request, cluster_id, restore_count));
+            self.connection.deferred_attach = Some(acceptance);
             let note = |resource| SessionEffect::RecordRestore {
                 resource,
                 restore_count,
@@ -264,10 +290,22 @@ impl Session {
         self.timers.cancel(SessionTimer::Connection);
         self.last_status = format!("connected to {}", self.connection.address);
         effects.push(SessionEffect::Ready(cluster_id));
-        self.mark_attached(&offered, effects);
+        self.on_accepted(now, &offered, &acceptance, effects);
         self.attach_missing(&offered, effects);
         self.send_pending_requests(now, effects);
         self.send_inquiries(now, effects);
+    }
+
+    fn on_accepted(
+        &mut self,
+        now: Now,
+        offered: &[ResourceId],
+        acceptance: &Acceptance,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        self.on_lost_range(now, acceptance.lost_up_to);
+        self.mark_attached(offered, effects);
+        self.on_witnesses(acceptance.request, offered, &acceptance.witnesses, effects);
     }
 
     /// Returns the databases that have not persisted the latest restore count.
@@ -291,10 +329,10 @@ impl Session {
         state.restore_count = restore_count;
         self.compare_restores(now, restore_count, effects);
         if self.lagging_databases().is_empty()
-            && let Some((request, cluster_id, restore_count)) = self.connection.deferred_attach.take()
+            && let Some(acceptance) = self.connection.deferred_attach.take()
         {
             let connection = self.connection.id;
-            self.on_attached(now, connection, request, (cluster_id, restore_count), effects);
+            self.on_attached(now, connection, acceptance, effects);
         }
     }
 

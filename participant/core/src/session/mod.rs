@@ -9,6 +9,7 @@
 //! - A branch that cannot be finished does not delay other branches. Retries use capped exponential backoff
 //!   with jitter.
 //! - The first outcome delivered to a branch is final.
+//! - Nothing is finished on a database's server before that was inspected for lost commits.
 //!
 //! | file | contents |
 //! |---|---|
@@ -16,6 +17,7 @@
 //! | `connection.rs` | replica selection, attachment, cluster id |
 //! | `probe.rs` | detection of a silent leader, and the search for its successor |
 //! | `outage.rs` | rejection of new work while there is no leader |
+//! | `inspection.rs` | detection of a database's lost commits, and its held branches |
 //! | `requests.rs` | requests and their responses |
 //! | `reports.rs` | delivered messages and cancelled steps, for the leader's history |
 //! | `waits.rs` | reports for the deadlock detector, and its victims |
@@ -28,6 +30,7 @@
 
 mod branches;
 mod connection;
+mod inspection;
 mod outage;
 mod probe;
 mod reports;
@@ -47,7 +50,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use branches::{AttachmentState, ResourceState, TrackedBranch};
-use connection::SessionConnection;
+use connection::{Acceptance, SessionConnection};
 use core::hash::{Hash, Hasher};
 use outage::Availability;
 use probe::LeaderMonitor;
@@ -67,6 +70,8 @@ enum SessionTimer {
     Request(RequestId),
     Branch(BranchId),
     List(ResourceId),
+    Inspection(ResourceId),
+    Restore,
     Reports,
     StepInquiry(Gtid),
 }
@@ -85,6 +90,8 @@ pub struct Session {
     /// Number of times the coordinator was restored from backup: the highest count reported by a leader or a
     /// database.
     restore_count: u32,
+    /// See [`SessionResponse::Attached`].
+    lost_up_to: Option<UnixMillis>,
     /// Announced to every leader, so that it can route messages to this process.
     instance: InstanceId,
     /// The last observed connection status, for error messages.
@@ -131,6 +138,7 @@ impl Session {
             availability: Availability::Starting(None),
             cluster_id: None,
             restore_count: 0,
+            lost_up_to: None,
             instance,
             last_status: String::from("no replica has been reached yet"),
             request_count: 0,
@@ -184,7 +192,17 @@ impl Session {
             SessionInput::Attach {
                 resource,
                 restore_count,
-            } => self.on_attach(now, resource, restore_count, &mut effects),
+                server,
+            } => self.on_attach(now, resource, restore_count, server, &mut effects),
+            SessionInput::ServerSeen { resource, server } => {
+                self.on_server_seen(resource, Some(server), &mut effects);
+            }
+            SessionInput::Inspected {
+                resource,
+                server,
+                inspection,
+                found,
+            } => self.on_inspected(now, (resource, server, inspection), found, &mut effects),
             SessionInput::RestoreRecorded {
                 resource,
                 restore_count,
@@ -247,6 +265,8 @@ impl Session {
                 SessionTimer::Request(request) => self.on_request_timer(now, request, &mut effects),
                 SessionTimer::Branch(branch) => self.on_branch_timer(now, branch, &mut effects),
                 SessionTimer::List(resource) => self.on_list_timer(now, resource, &mut effects),
+                SessionTimer::Inspection(resource) => self.inspect(resource, &mut effects),
+                SessionTimer::Restore => self.on_restore_timer(&mut effects),
                 SessionTimer::Reports => self.send_reports(now, &mut effects),
                 SessionTimer::StepInquiry(gtid) => self.on_step_inquiry_timer(now, gtid, &mut effects),
             }
@@ -294,9 +314,19 @@ impl Session {
                 request,
                 cluster_id,
                 restore_count,
+                lost_up_to,
+                witnesses,
             } => {
-                self.on_attached(now, connection, request, (cluster_id, restore_count), effects);
+                let acceptance = Acceptance {
+                    request,
+                    cluster_id,
+                    restore_count,
+                    lost_up_to,
+                    witnesses,
+                };
+                self.on_attached(now, connection, acceptance, effects);
             }
+            SessionResponse::LossVerdicts(verdicts) => self.on_loss_verdicts(now, verdicts, effects),
             SessionResponse::Rejected { request, rejection } => {
                 self.on_rejected(now, connection, request, rejection, leader, effects);
             }
@@ -331,6 +361,14 @@ impl Session {
                 if !self.resources.contains_key(&resource) =>
             {
                 effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownResource));
+            }
+            // A database with a loss keeps its markers, which may prove another database's held branches.
+            SessionResponse::Watermark { resource, .. }
+                if self
+                    .clearance(resource)
+                    .is_none_or(|clearance| clearance.loss.is_some()) =>
+            {
+                effects.push(SessionEffect::Ignored(SessionIgnoreReason::Held));
             }
             SessionResponse::Watermark {
                 resource,
@@ -385,6 +423,7 @@ impl Session {
             &self.connection,
             self.cluster_id,
             self.restore_count,
+            self.lost_up_to,
         )
             .hash(state);
         (self.instance, self.request_count, &self.requests, &self.tickets).hash(state);

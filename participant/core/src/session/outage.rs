@@ -3,13 +3,21 @@
 //!
 //! An outage only rejects work that has not begun. Requests are still resent, and branches still wait for
 //! their outcomes.
+//!
+//! New work is also rejected in the first seconds after the coordinator was restored. Such a transaction looks like one whose
+//! outcome was lost, so it could not commit, and its branches would wait for an operator.
 
-use super::{Session, SessionEffect, SessionNotice};
+use super::{Session, SessionEffect, SessionNotice, SessionTimer};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 use core::time::Duration;
+use synod_proto::ids::UnixMillis;
+use synod_proto::session::UNKNOWN_TIME;
 use synod_proto::time::{Now, Timestamp};
+
+/// Interval at which a restored coordinator is asked whether it has established the end of its lost range.
+const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The reason that new transactions, branches and calls are rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +69,28 @@ impl Session {
                 self.availability,
                 Availability::Attached | Availability::Reconnecting { .. }
             )
+    }
+
+    /// Returns whether a transaction that begins at this time is too close to the coordinator's restore. The driver must reject it.
+    #[must_use]
+    pub fn is_in_lost_range(&self, began_at: UnixMillis) -> bool {
+        self.lost_up_to.is_some_and(|up_to| began_at < up_to)
+    }
+
+    pub(super) fn on_lost_range(&mut self, now: Now, lost_up_to: Option<UnixMillis>) {
+        self.lost_up_to = lost_up_to;
+        if lost_up_to == Some(UNKNOWN_TIME) {
+            let at = now.monotonic.plus_duration(RESTORE_POLL_INTERVAL);
+            self.timers.set(SessionTimer::Restore, at);
+        }
+    }
+
+    /// Without a stream, the next attachment asks.
+    pub(super) fn on_restore_timer(&mut self, effects: &mut Vec<SessionEffect>) {
+        if self.connection.serving().is_some() {
+            let request = self.next_request();
+            self.attach(request, Vec::new(), effects);
+        }
     }
 
     /// Called after every step. It needs no timer of its own, because the connection timer keeps firing while

@@ -1,6 +1,7 @@
 //! Inputs, effects and configuration of a [`Session`](super::Session).
 
 use super::CoordinatorOutage;
+use crate::loss::{FoundLoss, Inspection, ServerId};
 use crate::store::{self, BranchContext, InDoubtBranch, Watermark};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -12,6 +13,7 @@ use synod_proto::deadlock::{Cycle, WaitReport};
 use synod_proto::history::{EncodedReport, PublishedMessage};
 use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId, SharedBranchToken, UnixMillis};
 use synod_proto::locks::{self, LockServiceRequest};
+use synod_proto::loss::LostSpan;
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
     BranchVote, Decision, Outcome, Progress, Rejection, SessionRequest, SessionResponse, SharedBranch,
@@ -194,6 +196,17 @@ pub enum SessionInput {
         resource: Database,
         /// The restore count recorded in the database.
         restore_count: u32,
+        /// `None` if the store does not identify its server, which is then never inspected.
+        server: Option<ServerId>,
+    },
+    /// The database's connections now lead to this server.
+    ServerSeen { resource: ResourceId, server: ServerId },
+    /// The result of [`SessionEffect::Inspect`], whose fields it repeats.
+    Inspected {
+        resource: ResourceId,
+        server: ServerId,
+        inspection: Inspection,
+        found: Result<Option<FoundLoss>, String>,
     },
     /// The result of [`SessionEffect::RecordRestore`]: the database has persisted this count. Not sent on failure.
     RestoreRecorded {
@@ -287,7 +300,14 @@ pub enum SessionEffect {
         ticket: RequestTicket,
         reply: CallerReply,
     },
-    /// Apply the outcome to the branch and report the result. At most one is in flight per branch.
+    /// Inspect the database on this server, and report the result. At most one is in flight per database.
+    Inspect {
+        resource: ResourceId,
+        server: ServerId,
+        inspection: Inspection,
+    },
+    /// Apply the outcome to the branch and report the result. At most one is in flight per branch. Like `Forget`, it must run
+    /// only on the server of the database's [clearance](super::Session::clearance).
     Finish {
         branch: BranchId,
         resource: ResourceId,
@@ -336,7 +356,7 @@ pub enum SessionEffect {
     /// Emitted once per attachment.
     Attached { resource: ResourceId },
     /// The coordinator rejected the database for now, and the session periodically offers it again. Until then
-    /// its branches are resolved by inquiry or, if it has another owner, stay prepared.
+    /// its branches may stay prepared.
     AttachmentRejected {
         resource: ResourceId,
         rejection: Rejection,
@@ -373,6 +393,15 @@ pub enum SessionNotice {
         /// The number of attempts so far.
         attempt_count: u32,
     },
+    /// The inspection of a database's server failed and will be retried.
+    InspectionFailed {
+        resource: ResourceId,
+        text: String,
+        /// The number of attempts so far.
+        attempt_count: u32,
+    },
+    /// The database has lost acknowledged commits.
+    Loss { resource: ResourceId, span: LostSpan },
     /// Branches have been in doubt for a long time. They hold row locks and force the database to retain old
     /// row versions.
     LongInDoubt {
@@ -424,6 +453,8 @@ pub enum SessionIgnoreReason {
     ListFailed,
     /// The transaction is still undecided. The branch will inquire again.
     Undecided,
+    /// The database has lost commits, or its server has not been inspected yet.
+    Held,
 }
 
 /// Diagnostic information about an unfinished branch.

@@ -2,9 +2,7 @@
 //! results.
 
 use super::super::resource::ErasedResource;
-use crate::resource::{
-    AddressDigest, FinishResult, Gate, InDoubtBranch, ResourceError, ResourceIdentity, Watermark,
-};
+use crate::resource::{FinishResult, Gate, InDoubtBranch, ResourceError, ResourceIdentity, Watermark};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::collections::VecDeque;
@@ -144,6 +142,8 @@ impl FakeStream {
             request,
             cluster_id: CLUSTER_ID,
             restore_count: 0,
+            lost_up_to: None,
+            witnesses: Vec::new(),
         })
         .await;
         (cluster_id, resources)
@@ -334,11 +334,8 @@ impl ErasedResource for FakeStore {
         Gate::default()
     }
 
-    fn recorded_addresses(
-        &self,
-        _accepted: Option<AddressDigest>,
-    ) -> BoxFuture<'_, Result<Option<AddressDigest>, ResourceError>> {
-        Box::pin(async { Ok(None) })
+    fn shared_ledger(&self) -> Option<crate::resource::Ledger> {
+        None
     }
 
     fn listing_lease(&self) -> crate::resource::TaskLease {

@@ -4,8 +4,8 @@
 mod fake;
 
 use super::attachments::AttachOptions;
-use super::driver::BIND_RETRY_DELAY;
 use super::handle::{SessionHandle, SessionOptions};
+use super::store_calls::BIND_RETRY_DELAY;
 use super::stream::RequestQueue;
 use crate::error::{AttachError, ConnectError};
 use crate::resource::{BranchContext, FinishResult, InDoubtBranch, Watermark};

@@ -35,6 +35,8 @@ pub(super) static DIALECT: Dialect = Dialect {
     // A replica may have been seeded from a dump, so it shares only the name with its primary.
     home: "(SELECT IF(@@lower_case_table_names, LOWER(name), name) FROM (SELECT ? AS name) AS own)",
     server: "CONCAT_WS(' ', @@hostname, @@port, @@datadir, @@server_id /*!80400 , @@server_uuid */)",
+    // Above its counter, `UUID_SHORT` has the server's start time.
+    server_run: "CAST((UUID_SHORT() >> 24) + CRC32(CONCAT_WS(' ', @@hostname, @@port, @@datadir, @@server_id)) AS SIGNED)",
     messages: &MySqlMessageSql,
 };
 

@@ -220,8 +220,8 @@ use sqlx::{MySqlConnection, MySqlPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
-    AddressDigest, Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, Gate,
-    InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, SnapshotPoint, TaskLease,
+    Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, Gate, InDoubtBranch,
+    Ledger, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, SnapshotPoint, TaskLease,
     WaitMonitor, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
@@ -504,11 +504,8 @@ impl ResourceManager for MySqlDatabase {
         self.inner.sql_store.gate().clone()
     }
 
-    async fn exchange_addresses(
-        &self,
-        accepted: Option<AddressDigest>,
-    ) -> Result<Option<AddressDigest>, ResourceError> {
-        sql::exchange_addresses(&*self.inner.sql_store, accepted).await
+    fn ledger(&self) -> Option<Ledger> {
+        Some(Ledger(self.inner.sql_store.clone()))
     }
 
     fn task_lease(&self, task: &str, ttl: Duration) -> TaskLease {

@@ -124,7 +124,7 @@ impl MySqlInner {
         command: &str,
     ) -> Option<Result<(), ResourceError>> {
         // After a switchover, only a new connection reaches the server on which the branch must be finished.
-        if !is_writable(&mut connection).await {
+        if !connection.is_on_required_server() || !is_writable(&mut connection).await {
             return None;
         }
         let (xid, lock) = (xid(&name), kill_lock(connection.id));

@@ -42,6 +42,8 @@ pub(super) static DIALECT: Dialect = Dialect {
     home: "concat(current_database(), '.', ?, ' on server ', (pg_control_system()).system_identifier, chr(10), \
            (SELECT oid FROM pg_database WHERE datname = current_database()), '/', tableoid)",
     server: "extract(epoch FROM pg_postmaster_start_time())::text",
+    // The object id also changes when a dump is loaded into a running server.
+    server_run: "((extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint + tableoid::bigint)",
     messages: &PostgresMessageSql,
 };
 

@@ -48,6 +48,7 @@ mod copies;
 mod file;
 mod format;
 mod inbox;
+mod ledger;
 mod local;
 mod locking;
 mod locks;
@@ -67,14 +68,15 @@ use std::sync::{Arc, Mutex};
 
 use ::redb::WriteTransaction;
 use bytes::Bytes;
+use synod_participant_core::loss::ServerId;
 use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, UnixMillis};
 
 use crate::outbox::store::{DeliveryRecorder, Hints};
 use crate::resource::{
-    AddressDigest, Blocker, BranchContext, BranchState, DeliveryReporter, FencingStore, FinishResult, Gate,
-    InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
+    Blocker, BranchContext, BranchState, DeliveryReporter, FencingStore, FinishResult, Gate, InDoubtBranch,
+    Ledger, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
 };
-use crate::stores::{ADDRESSES_KEY, RESTORE_COUNT_KEY, Rebind, check_cluster_id};
+use crate::stores::{RESTORE_COUNT_KEY, Rebind, check_cluster_id};
 use format::{AccessError, PreparedRow, byte_count};
 use outbox::leases::RelayLeases;
 use rows::RedbWriteBatch;
@@ -134,6 +136,7 @@ struct RedbInner {
     leases: Mutex<RelayLeases>,
     recorder: Arc<DeliveryRecorder>,
     gate: Gate,
+    server: ServerId,
     hints: Arc<Hints>,
 }
 
@@ -214,6 +217,7 @@ impl RedbDatabase {
                 leases: Mutex::default(),
                 recorder: Arc::default(),
                 gate: Gate::default(),
+                server: ledger::new_server_id(),
                 hints: Arc::default(),
             }),
         })
@@ -479,18 +483,8 @@ impl ResourceManager for RedbDatabase {
         self.inner.gate.clone()
     }
 
-    async fn exchange_addresses(
-        &self,
-        accepted: Option<AddressDigest>,
-    ) -> Result<Option<AddressDigest>, ResourceError> {
-        let recorded = self.snapshot()?.get_u64(FENCE, ADDRESSES_KEY)?.map(AddressDigest);
-        if let Some(AddressDigest(digest)) = accepted.filter(|_| accepted != recorded) {
-            let mut tx = self.begin_local()?;
-            let value = Bytes::copy_from_slice(&digest.to_be_bytes());
-            tx.put_system_row(FENCE, ADDRESSES_KEY.as_bytes(), value).await?;
-            tx.commit().await?;
-        }
-        Ok(recorded)
+    fn ledger(&self) -> Option<Ledger> {
+        Some(Ledger(Arc::new(self.clone())))
     }
 
     fn name(&self) -> String {

@@ -294,6 +294,20 @@ impl Snapshot {
         Ok(committed)
     }
 
+    /// Returns the begin of the latest transaction up to this time that has a commit marker, or 0.
+    pub(super) fn latest_commit(&self, up_to: UnixMillis) -> Result<UnixMillis, ResourceError> {
+        let markers = self.tx.open_table(MARKER).map_err(failed)?;
+        let end = format::watermark_key(up_to.plus(1));
+        for row in markers.range::<&[u8]>(..&end[..]).map_err(failed)?.rev() {
+            let (key, marker) = row.map_err(failed)?;
+            if let OutcomeMarker::Committed { .. } = OutcomeMarker::decode(marker.value()).map_err(corrupt)? {
+                let branch = format::parse_branch_key("synod:marker", key.value()).map_err(corrupt)?;
+                return Ok(branch.gtid.began_at());
+            }
+        }
+        Ok(UnixMillis(0))
+    }
+
     /// Checks that the table, if it exists, has byte keys and byte values.
     pub(super) fn check_table(&self, table: &str) -> Result<(), ResourceError> {
         self.open(table).map(|_| ())

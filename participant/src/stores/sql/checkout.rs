@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sqlx::Connection;
+use synod_participant_core::loss::ServerId;
 use tokio::time::Instant;
 
 use super::pool::{
@@ -13,6 +14,7 @@ use super::pool::{
 use super::slots::Slot;
 use super::{ConnectionPool, PooledConnection, SqlConnection};
 use crate::error::sql::is_connection_limit;
+use crate::ledger::OTHER_SERVER;
 
 /// Time between connection attempts while the server refuses them because of a connection limit.
 const REFUSAL_BACKOFF: Duration = Duration::from_millis(500);
@@ -43,6 +45,7 @@ pub(super) struct IdleConnection<C> {
     pub(super) id: u64,
     pub(super) opened_at: Instant,
     pub(super) since: Instant,
+    pub(super) server: ServerId,
     pub(super) check_at: Instant,
     pub(super) has_marker_statement: bool,
     pub(super) restore_sql: String,
@@ -217,6 +220,10 @@ where
                 continue;
             }
             match Box::pin(self.open(purpose, step_timeout)).await {
+                Ok(connection) if !connection.is_on_required_server() => {
+                    connection.recycle();
+                    return Err(std::io::Error::other(OTHER_SERVER).into());
+                }
                 Ok(connection) if purpose == Purpose::Working && connection.is_needed_as_reserve() => {
                     connection.recycle();
                 }
@@ -271,6 +278,7 @@ where
             id,
             opened_at,
             since: now,
+            server: ServerId::default(),
             check_at: now,
             has_marker_statement: false,
             restore_sql,

@@ -4,7 +4,8 @@
 //! Earlier builds also stored the markers and tombstones of one-phase commits in the table. Their keys are version 8 UUIDs,
 //! so no query for a gtid finds them. Only [`forget`] takes them into account, since such a build may run during a rollout.
 
-use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
+use synod_participant_core::loss::MarkerTimes;
+use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, UnixMillis};
 
 use super::delete_by_key::delete_by_key;
 use super::outbox::MAX_STATEMENT_ROWS;
@@ -82,6 +83,27 @@ pub(in crate::stores) async fn committed(
     Ok(found.rows.iter().filter_map(branch).collect())
 }
 
+/// See [`LedgerTables::marker_times`](crate::ledger::LedgerTables::marker_times).
+pub(super) async fn marker_times(
+    database: &dyn SystemDatabase,
+    up_to: UnixMillis,
+) -> Result<MarkerTimes, ResourceError> {
+    let time_of = async |select: String| {
+        let found = database.change(&[select]).await?;
+        // Every key starts with its time, as a 48-bit number.
+        let bytes = found.value().map_or(&[][..], SqlValue::bytes).iter().take(6);
+        Ok::<_, ResourceError>(UnixMillis(
+            bytes.fold(0, |time, byte| time << 8 | u64::from(*byte)),
+        ))
+    };
+    let end = Gtid::new(up_to.plus(1), [0; 10]).to_bytes();
+    let latest = "SELECT gtid FROM synod_branch WHERE gtid < ? ORDER BY gtid DESC LIMIT 1";
+    Ok(MarkerTimes {
+        latest: time_of(database.dialect().fill(latest, &[end[..].into()])).await?,
+        pruned_up_to: time_of("SELECT pruned_up_to FROM synod_branch_horizon".to_owned()).await?,
+    })
+}
+
 /// Deletes the markers below the watermark and returns how many were deleted. Each piece is a short transaction, and starts
 /// where the previous one ended, so that it does not step over deleted rows.
 pub(in crate::stores) async fn forget(
@@ -112,7 +134,7 @@ pub(in crate::stores) async fn forget(
             return Ok(deleted_count);
         };
         after = list(std::slice::from_ref(last));
-        // Committed first, so that an earlier build never takes a deleted marker for one that did not exist.
+        // Committed first, so that a deleted marker is never taken for a lost one (T34).
         let raise_horizon = format!(
             "INSERT INTO synod_branch_horizon (singleton, pruned_up_to) VALUES (1, {after}) {} \
              pruned_up_to = greatest(synod_branch_horizon.pruned_up_to, {after})",

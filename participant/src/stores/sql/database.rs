@@ -1,7 +1,7 @@
 //! Access to Synod's system tables outside the user's transactions.
 
 use std::fmt::Write as _;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -76,6 +76,8 @@ pub(in crate::stores) struct Dialect {
     pub(in crate::stores) home: &'static str,
     /// Expression for a text that differs between two running servers, even if one is a clone of the other.
     pub(in crate::stores) server: &'static str,
+    /// Expression on `synod_resource` for a positive integer that changes when the server restarts or is replaced.
+    pub(in crate::stores) server_run: &'static str,
     pub(in crate::stores) messages: &'static dyn MessageSql,
 }
 
@@ -160,7 +162,7 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     pub(in crate::stores) connections: Arc<ConnectionPool<C>>,
     pub(in crate::stores) tables: SystemTables,
     pub(super) messaging_connections: Arc<ConnectionPool<C>>,
-    server_check: Arc<ServerCheck<C>>,
+    pub(super) server_check: Arc<ServerCheck<C>>,
     /// `None` if the server cannot tell what its replicas have.
     pub(super) replication: Option<Arc<dyn Replication>>,
     dialect: &'static Dialect,
@@ -196,9 +198,11 @@ where
             tables: tables.clone(),
             identity: Mutex::new(identity.clone()),
             is_attached: AtomicBool::new(false),
+            last_server: AtomicU64::new(0),
         });
         for pool in [&connections, &messaging_connections] {
             pool.server_check.get_or_init(|| server_check.clone());
+            pool.expire_idle_checks();
             tokio::spawn(ConnectionPool::maintain(Arc::downgrade(pool)));
         }
         Arc::new(Self {

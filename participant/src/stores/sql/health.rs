@@ -116,9 +116,9 @@ where
         let _no_probe = pool.pause_probes().await;
         let (mut connection, ..) = pool.connect(SLOW_STEP_TIMEOUT).await?;
         let check = pool.server_check.get().expect("the database is open");
-        let access = within_connect_timeout(SLOW_STEP_TIMEOUT, check.run(&mut connection)).await;
+        let checked = within_connect_timeout(SLOW_STEP_TIMEOUT, check.run(&mut connection)).await;
         let _is_closed = timeout(SLOW_STEP_TIMEOUT, connection.close()).await;
-        access
+        checked.map(|(access, _)| access)
     }
 }
 

@@ -17,6 +17,7 @@ mod health;
 mod hint_connection;
 mod inbox;
 mod leases;
+mod ledger;
 mod lock_waits;
 mod outbox;
 mod outbox_rows;
@@ -86,7 +87,7 @@ pub(super) use statement::unindexed;
 pub(super) use statement::{MessageSql, Statement, duration_value, statement, time_value};
 pub(super) use steps::{insert_intent, list_intents, take_intent};
 pub(crate) use tables::SystemTables;
-pub(super) use tables::{exchange_addresses, record_restore_count};
+pub(super) use tables::record_restore_count;
 pub(super) use termination::termination_delay_ms;
 pub(super) use url::{Driver, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
 #[cfg(feature = "mysql")]

@@ -20,9 +20,9 @@ use super::{
     MessageSql, QueryResult, SqlValue, Statement, SystemDatabase, audit_log, gtid_hex, statement, steps,
 };
 use crate::outbox::store::{
-    AdminChange, AuditRecord, DeliveryRecorder, Failure, HintChannel, Hints, MAX_OPEN_TRIES, MemberChange,
-    MessageFilter, MessageState, OutboxTables, Partitions, PollerSlot, Queue, QueueOwnership, QueueStatus,
-    QueuedMessage, ReadRequest, RelayResults, RowId, STEPS_CONSUMER, Side, StoredMessage,
+    AdminChange, AuditRecord, DeliveryRecorder, Failure, HintChannel, Hints, MemberChange, MessageFilter,
+    MessageState, OutboxTables, Partitions, PollerSlot, Queue, QueueOwnership, QueueStatus, QueuedMessage,
+    ReadRequest, RelayResults, RowId, STEPS_CONSUMER, Side, StoredMessage,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery};
 use crate::resource::{Gate, ResourceError, TaskLease};
@@ -152,8 +152,7 @@ impl OutboxTables for SqlOutboxTables {
     }
 
     async fn open_tries(&self, gtid: Option<Gtid>) -> Result<Vec<Intent>, ResourceError> {
-        let oldest = statement!(format!("ORDER BY id LIMIT {MAX_OPEN_TRIES}"));
-        steps::select_intents(&*self.database, gtid, oldest).await
+        steps::open_tries(&*self.database, gtid).await
     }
 
     async fn subscriptions(&self) -> Result<BTreeSet<Queue>, ResourceError> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use sqlx::{Connection, Database};
 use sqlx_core::transaction::TransactionManager;
+use synod_participant_core::loss::ServerId;
 use synod_proto::ids::BranchId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -19,6 +20,7 @@ use super::server_check::ServerCheck;
 use super::slots::{Slot, Slots};
 use super::work::{is_deallocated, run_verified};
 use super::{Connector, QueryResult, ServerAccess, SqlConnection, SqlValue, remaining_ms};
+use crate::ledger::admits_server;
 use crate::resource::{BranchContext, ResourceError};
 
 /// Number of connections reserved for phase 2. Active branches may hold all the others while waiting for a
@@ -283,6 +285,7 @@ where
             was_idle: true,
             is_silent: false,
             access: ServerAccess::ReadWrite,
+            server: idle.server,
             check_at: idle.check_at,
             has_marker_statement: idle.has_marker_statement,
             restore_sql: idle.restore_sql,
@@ -319,6 +322,14 @@ where
     pub(in crate::stores) fn close_idle(&self) {
         self.state().idle.clear();
     }
+
+    /// Has each idle connection check its server before its next use.
+    pub(super) fn expire_idle_checks(&self) {
+        let now = Instant::now();
+        for idle in &mut self.state().idle {
+            idle.check_at = now;
+        }
+    }
 }
 
 impl<C: Connection> ConnectionPool<C> {
@@ -351,6 +362,8 @@ pub(in crate::stores) struct PooledConnection<C: Connection> {
     is_out_of_savepoint_names: bool,
     is_silent: bool,
     pub(super) access: ServerAccess,
+    /// As of the last check.
+    server: ServerId,
     /// When the server must be checked again.
     check_at: Instant,
     /// Whether the store has prepared its statement for commit markers on this connection.
@@ -430,8 +443,14 @@ where
         if self.connections.connector.is_outdated(self.opened_at.elapsed()) {
             return false;
         }
-        !self.is_check_due()
-            || (Box::pin(self.check()).await.is_ok() && self.access == ServerAccess::ReadWrite)
+        let is_suitable = !self.is_check_due()
+            || (Box::pin(self.check()).await.is_ok() && self.access == ServerAccess::ReadWrite);
+        is_suitable && self.is_on_required_server()
+    }
+
+    /// See [`on_server`](crate::ledger::on_server).
+    pub(in crate::stores) fn is_on_required_server(&self) -> bool {
+        admits_server(self.server)
     }
 
     /// Checks the server now.
@@ -439,7 +458,7 @@ where
         let pool = self.connections.clone();
         if let Some(check) = pool.server_check.get() {
             let (connection, probe) = self.split();
-            self.access = with_timeout(probe.watch(check.run(connection))).await?;
+            (self.access, self.server) = with_timeout(probe.watch(check.run(connection))).await?;
         }
         self.check_at = Instant::now() + CHECK_INTERVAL;
         Ok(())
@@ -500,6 +519,7 @@ where
             id: self.id,
             opened_at: self.opened_at,
             since: Instant::now(),
+            server: self.server,
             check_at: self.check_at,
             has_marker_statement: self.has_marker_statement,
             restore_sql,
@@ -529,10 +549,7 @@ where
     /// are checked before their next use. Closing them could lose the reserved connection to other clients.
     pub(in crate::stores) fn discard(self, error: &sqlx::Error) {
         if is_lost(error) {
-            let now = Instant::now();
-            for idle in &mut self.connections.state().idle {
-                idle.check_at = now;
-            }
+            self.connections.expire_idle_checks();
         }
     }
 }

@@ -1,10 +1,11 @@
 //! Repeats the startup checks whose result can change while the service runs: after a restart, a switchover or a
 //! restore, the same name may lead to a standby, to other settings or to another database.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use futures::future::BoxFuture;
+use synod_participant_core::loss::ServerId;
 
 use super::{Dialect, SystemTables};
 use crate::resource::{ResourceError, ResourceIdentity};
@@ -87,6 +88,7 @@ pub(super) struct ServerCheck<C> {
     pub(super) identity: Mutex<ResourceIdentity>,
     /// False while the database serves only an outbox or an inbox, which need no two-phase commit.
     pub(super) is_attached: AtomicBool,
+    pub(super) last_server: AtomicU64,
 }
 
 impl<C> ServerCheck<C> {
@@ -94,32 +96,40 @@ impl<C> ServerCheck<C> {
         *self.identity.lock().unwrap_or_else(PoisonError::into_inner) = identity;
     }
 
+    /// Returns the server that has passed the check last.
+    pub(super) fn last_server(&self) -> ServerId {
+        ServerId(self.last_server.load(Ordering::SeqCst))
+    }
+
     /// Every failure is retryable, unlike at startup, because the name may soon lead to a suitable server again.
-    pub(super) async fn run(&self, connection: &mut C) -> Result<ServerAccess, sqlx::Error> {
+    pub(super) async fn run(&self, connection: &mut C) -> Result<(ServerAccess, ServerId), sqlx::Error> {
         let checked = self.check(connection).await;
         checked.map_err(|error| std::io::Error::other(error).into())
     }
 
-    async fn check(&self, connection: &mut C) -> Result<ServerAccess, ResourceError> {
+    async fn check(&self, connection: &mut C) -> Result<(ServerAccess, ServerId), ResourceError> {
         let expected = self
             .identity
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
         let cluster_id = expected.cluster_id.map_or([0; 16], |id| id.0);
-        let matching = self.dialect.fill(
-            "coalesce((SELECT CASE WHEN cluster_id = ? THEN 2 ELSE 1 END FROM synod_resource WHERE id = ?), 0)",
-            &[cluster_id[..].into(), expected.resource.0[..].into()],
+        // The server's id, which is negated if the cluster id differs. It is 0 if the resource id does.
+        let server = format!(
+            "coalesce((SELECT CASE WHEN cluster_id = ? THEN 1 ELSE -1 END * {} FROM synod_resource WHERE id = ?), 0)",
+            self.dialect.server_run
         );
-        let (is_attached, matching) = (
-            self.is_attached.load(Ordering::Relaxed),
-            self.tables.sql(&matching),
-        );
-        let (access, matching_count) = (self.settings)(connection, is_attached, &matching).await?;
-        let (what, expected) = match (matching_count, expected.cluster_id) {
+        let ids = [cluster_id[..].into(), expected.resource.0[..].into()];
+        let server = self.tables.sql(&self.dialect.fill(&server, &ids));
+        let is_attached = self.is_attached.load(Ordering::Relaxed);
+        let (access, server) = (self.settings)(connection, is_attached, &server).await?;
+        let (what, expected) = match (server.cast_signed(), expected.cluster_id) {
             (0, _) => ("resource id", expected.resource.to_string()),
-            (1, Some(cluster_id)) => ("cluster id", cluster_id.to_string()),
-            _ => return Ok(access),
+            (..0, Some(cluster_id)) => ("cluster id", cluster_id.to_string()),
+            (server, _) => {
+                self.last_server.store(server.unsigned_abs(), Ordering::SeqCst);
+                return Ok((access, ServerId(server.unsigned_abs())));
+            }
         };
         Err(ResourceError::Invalid(format!(
             "the database no longer has {what} {expected}; check where its address leads, or restart the \

@@ -5,6 +5,7 @@ use synod_participant_core::step::{Intent, StepId};
 use synod_proto::ids::{Gtid, UnixMillis};
 
 use super::{SqlConnection, SqlValue, Statement, SystemDatabase, SystemTables, statement};
+use crate::outbox::store::MAX_OPEN_TRIES;
 use crate::resource::ResourceError;
 
 pub(in crate::stores) async fn insert_intent(
@@ -36,8 +37,17 @@ pub(in crate::stores) async fn list_intents(
     .await
 }
 
+/// Returns the oldest intents of all topics.
+pub(super) async fn open_tries(
+    database: &dyn SystemDatabase,
+    gtid: Option<Gtid>,
+) -> Result<Vec<Intent>, ResourceError> {
+    let oldest = statement!(format!("ORDER BY id LIMIT {MAX_OPEN_TRIES}"));
+    select_intents(database, gtid, oldest).await
+}
+
 /// `rest` continues the query's condition.
-pub(super) async fn select_intents(
+async fn select_intents(
     database: &dyn SystemDatabase,
     gtid: Option<Gtid>,
     rest: Statement,

@@ -6,8 +6,8 @@ use synod_proto::ids::{ClusterId, ResourceId};
 
 use super::{Dialect, SqlConnection, SqlValue, Statement, SystemDatabase};
 use crate::random::random_id;
-use crate::resource::{AddressDigest, ResourceError, ResourceIdentity};
-use crate::stores::{ADDRESSES_KEY, RESTORE_COUNT_KEY};
+use crate::resource::{ResourceError, ResourceIdentity};
+use crate::stores::RESTORE_COUNT_KEY;
 
 /// Synod's system tables in one schema. Statements use unqualified `synod_…` names, which are qualified
 /// before execution because the user's transaction may have a different search path. Another name is qualified as
@@ -226,23 +226,4 @@ pub(in crate::stores) async fn record_restore_count(
         known = number(&database.change(&statements).await?);
     }
     Ok(u32::try_from(known).unwrap_or(u32::MAX))
-}
-
-/// See [`ResourceManager::exchange_addresses`](crate::resource::ResourceManager::exchange_addresses).
-pub(in crate::stores) async fn exchange_addresses(
-    database: &dyn SystemDatabase,
-    accepted: Option<AddressDigest>,
-) -> Result<Option<AddressDigest>, ResourceError> {
-    let (dialect, name) = (database.dialect(), || SqlValue::from(ADDRESSES_KEY.as_bytes()));
-    let find = dialect.fill("SELECT token FROM synod_fence WHERE name = ?", &[name()]);
-    let found = database.change(&[find]).await?;
-    let recorded = found.value().map(|token| AddressDigest(token.integer()));
-    if let Some(AddressDigest(digest)) = accepted.filter(|_| accepted != recorded) {
-        let on_conflict = (dialect.on_conflict)("name");
-        let set = format!(
-            "INSERT INTO synod_fence (name, token) VALUES (?, {digest}) {on_conflict} token = {digest}"
-        );
-        database.change(&[dialect.fill(&set, &[name()])]).await?;
-    }
-    Ok(recorded)
 }

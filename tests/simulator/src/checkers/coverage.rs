@@ -326,6 +326,7 @@ fn name_of_response(response: &SessionResponse) -> &'static str {
         SessionResponse::Prepare { .. } => "prepare",
         SessionResponse::Watermark { .. } => "watermark",
         SessionResponse::Prove { .. } => "prove",
+        SessionResponse::LossVerdicts(_) => "loss verdicts",
         SessionResponse::InitiatorLost { .. } => "initiator lost",
         SessionResponse::Deadlock { .. } => "deadlock",
         SessionResponse::Status { status, .. } => match status {
@@ -378,6 +379,7 @@ fn name_of_notice(notice: &Notice) -> &'static str {
         Notice::ClockJumped { .. } => "clock jumped",
         Notice::ClocksUnconfirmed { .. } => "clocks unconfirmed",
         Notice::Hazard { .. } => "hazard",
+        Notice::Loss(_) => "lost commits",
         Notice::Denied { .. } => "denied",
     }
 }

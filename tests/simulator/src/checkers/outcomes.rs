@@ -142,6 +142,9 @@ impl OutcomeChecker {
         match &sent.response {
             SessionResponse::Recorded { request, decision } => {
                 let (_, original) = self.original_request(sent.session, *request)?;
+                if *decision == Decision::Done && is_resolution(&original, reference) {
+                    return Ok(());
+                }
                 let (command, shared) = match original {
                     SessionRequest::Decide { command, .. } => (command, Vec::new()),
                     SessionRequest::PrepareAndDecide { command, shared, .. } => (command, shared),
@@ -192,6 +195,16 @@ impl OutcomeChecker {
                 };
                 require(is_valid, || {
                     format!("branch {branch} was delivered {outcome}; the log disagrees")
+                })
+            }
+            SessionResponse::LossVerdicts(response) => {
+                let mut commits = response
+                    .verdicts
+                    .iter()
+                    .filter(|(_, outcome)| *outcome == Outcome::Committed);
+                let aborted = commits.find(|(branch, _)| self.is_aborted(branch.gtid));
+                require(aborted.is_none(), || {
+                    format!("the verdict {aborted:?} contradicts a recorded abort")
                 })
             }
             SessionResponse::Status { request, status } => {
@@ -283,6 +296,9 @@ impl OutcomeChecker {
                 &TransactionStatus::Undecided,
                 reference,
             ),
+            InDoubtState::Held { .. } => require(!self.is_aborted(one.gtid), || {
+                format!("{} was listed as held, although the log has aborted it", one.gtid)
+            }),
         }
     }
 
@@ -547,6 +563,22 @@ impl OutcomeChecker {
             _ => None,
         }
     }
+}
+
+/// Returns whether the log has taken an operator's request as a decision about held branches, which records no outcome (T34).
+fn is_resolution(request: &SessionRequest, reference: &StateMachine) -> bool {
+    let (gtid, outcome) = match request {
+        SessionRequest::Intervene {
+            action: OperatorAction::CommitLost(gtid),
+            ..
+        } => (Some(*gtid), Outcome::Committed),
+        SessionRequest::Decide { command, .. } => (
+            Decide::decode(command).ok().map(|decide| decide.gtid),
+            Outcome::Aborted,
+        ),
+        _ => return false,
+    };
+    gtid.is_some_and(|gtid| reference.losses().resolution(gtid) == Some(outcome))
 }
 
 /// Returns the id of a branch that a record names.

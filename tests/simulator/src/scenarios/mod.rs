@@ -5,6 +5,7 @@
 mod clocks;
 mod corruption;
 mod log;
+mod lost_commits;
 mod members;
 mod outcomes;
 mod readmission;
@@ -19,7 +20,7 @@ use crate::checkers::CheckKind;
 /// Runs a scenario. Fails if a checker reports a violation or the scenario's rule is broken.
 pub type Scenario = fn() -> CheckKind;
 
-pub const ALL: [(&str, Scenario); 30] = [
+pub const ALL: [(&str, Scenario); 33] = [
     ("last-record-lost", log::last_record_lost),
     ("lost-record-with-lower-value", log::lost_record_with_lower_value),
     ("two-values-in-one-slot", log::two_values_in_one_slot),
@@ -82,6 +83,12 @@ pub const ALL: [(&str, Scenario); 30] = [
         "steps-return-after-watermark",
         steps::steps_return_after_watermark,
     ),
+    ("server-restored", lost_commits::server_restored),
+    (
+        "server-restored-after-expiry",
+        lost_commits::server_restored_after_expiry,
+    ),
+    ("lagging-failover", lost_commits::lagging_failover),
     ("late-work-in-a-store", store::late_work),
 ];
 

@@ -57,7 +57,7 @@ fn inquire(world: &mut World, branch: BranchId, resource: ResourceId) -> Result<
     }
 }
 
-fn operator(world: &mut World, action: OperatorAction) -> Result<SessionResponse, Violation> {
+pub(super) fn operator(world: &mut World, action: OperatorAction) -> Result<SessionResponse, Violation> {
     TestSession::at_leader(world).call(world, |request| SessionRequest::Intervene {
         request,
         action,
@@ -66,7 +66,7 @@ fn operator(world: &mut World, action: OperatorAction) -> Result<SessionResponse
 }
 
 /// Does what `synod txn resolve --abort` does.
-fn operator_abort(world: &mut World, gtid: Gtid) -> Result<SessionResponse, Violation> {
+pub(super) fn operator_abort(world: &mut World, gtid: Gtid) -> Result<SessionResponse, Violation> {
     let proposal = Proposal::Abort {
         cause: AbortCause::new(AbortKind::Operator, "ada: the test"),
         branches: Vec::new(),

@@ -55,7 +55,7 @@ pub struct DatabaseStatus {
     pub session_count: usize,
     /// Number of committed branches that the database has not acknowledged.
     pub unacknowledged_count: usize,
-    /// Number of branches that the database reported as lost or resolved manually.
+    /// Number of branches that the database has lost or finished against their outcome, plus one if it has gone back in time.
     pub hazard_count: usize,
 }
 
@@ -467,19 +467,25 @@ impl Deliveries {
             .sum()
     }
 
-    /// Returns the databases that have a session or an unacknowledged branch.
-    pub(super) fn databases(&self, registry: &DatabaseRegistry) -> Vec<DatabaseStatus> {
-        let status = |(id, resource): (&ResourceId, &DeliveryWindow)| DatabaseStatus {
+    /// Returns the databases that have a session, an unacknowledged branch or a hazard. `other_hazards` counts those that
+    /// concern no delivery.
+    pub(super) fn databases(
+        &self,
+        registry: &DatabaseRegistry,
+        other_hazards: &BTreeMap<ResourceId, usize>,
+    ) -> Vec<DatabaseStatus> {
+        let unserved = DeliveryWindow::default();
+        let others = other_hazards.keys().filter(|id| !self.resources.contains_key(id));
+        let all = self.resources.iter().chain(others.map(|id| (id, &unserved)));
+        let all = all.map(|(id, resource)| DatabaseStatus {
             database: registry.get(*id),
             owner: registry.owner(*id).cloned(),
             session_count: resource.sessions.len(),
             unacknowledged_count: resource.unacknowledged_count(),
-            hazard_count: resource.hazards.len(),
-        };
-        let is_present = |(_, resource): &(&ResourceId, &DeliveryWindow)| {
-            !resource.sessions.is_empty() || resource.unacknowledged_count() > 0
-        };
-        self.resources.iter().filter(is_present).map(status).collect()
+            hazard_count: resource.hazards.len() + other_hazards.get(id).unwrap_or(&0),
+        });
+        all.filter(|one| one.session_count + one.unacknowledged_count + one.hazard_count > 0)
+            .collect()
     }
 
     pub(super) fn session_count(&self) -> usize {

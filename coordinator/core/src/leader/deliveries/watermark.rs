@@ -1,9 +1,10 @@
 //! Notifies databases which commit markers they may delete: those below the watermark, except for commits
-//! still being delivered.
+//! still being delivered, and for those that may be needed as evidence after a restore (T34, T35).
 
 use super::Deliveries;
 use crate::effects::{Effects, Unsynced};
 use crate::leader::{LeaderContext, LeaderState};
+use crate::state_machine::StateMachine;
 use crate::state_machine::outcomes::RecordedOutcome;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -72,7 +73,26 @@ impl LeaderState {
         }
         match below.next() {
             Some(_) => self.deliveries.watermark_scan = Some(scan),
-            None => self.deliveries.send_watermark(scan, cx.effects),
+            None => {
+                self.keep_evidence(cx.machine, &mut scan);
+                self.deliveries.send_watermark(scan, cx.effects);
+            }
+        }
+    }
+
+    /// Adds the transactions whose markers another database may yet depend on, as far as they fit. After a restore of two
+    /// databases to one time, the witness of one is the most likely proof for a held branch of the other.
+    fn keep_evidence(&self, machine: &StateMachine, scan: &mut WatermarkScan) {
+        let presumed_aborts = machine.losses().presumed_aborts(machine.timestamp());
+        let wanted: Vec<Gtid> = self.losses.gtids().chain(presumed_aborts).collect();
+        for (resource, _) in self.deliveries.served() {
+            let witness = self.witness(machine, resource).map(|witness| witness.branch.gtid);
+            let evidence = witness.iter().chain(&wanted);
+            let evidence = evidence.filter(|gtid| gtid.began_at() < scan.watermark);
+            let kept = scan.unfinished.entry(resource).or_default();
+            kept.extend(evidence.take(MAX_WATERMARK_UNFINISHED.saturating_sub(kept.len())));
+            kept.sort_unstable();
+            kept.dedup();
         }
     }
 }

@@ -723,6 +723,8 @@ fn attached(request: u64) -> OutgoingResponse {
         request: RequestId(request),
         cluster_id: CLUSTER_ID,
         restore_count: 0,
+        lost_up_to: None,
+        witnesses: Vec::new(),
     })
 }
 

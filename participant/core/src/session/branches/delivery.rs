@@ -93,6 +93,40 @@ impl Session {
         outcome: Outcome,
         effects: &mut Vec<SessionEffect>,
     ) {
+        let resource = self
+            .branches
+            .get(&branch)
+            .and_then(TrackedBranch::resource)
+            .or(delivered);
+        let clearance = resource.and_then(|resource| self.clearance(resource));
+        if clearance.is_some_and(|clearance| clearance.holds(branch.gtid)) {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::Held));
+        }
+        self.decide_branch(now, branch, delivered, (outcome, false), effects);
+    }
+
+    /// Finishes a held branch as the leader says. The leader repeats the verdict, so an earlier attempt may end first.
+    pub(in crate::session) fn apply_verdict(
+        &mut self,
+        now: Now,
+        branch: BranchId,
+        resource: ResourceId,
+        outcome: Outcome,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        if !matches!(self.branches.get(&branch), Some(TrackedBranch::Decided(_))) {
+            self.decide_branch(now, branch, Some(resource), (outcome, true), effects);
+        }
+    }
+
+    fn decide_branch(
+        &mut self,
+        now: Now,
+        branch: BranchId,
+        delivered: Option<ResourceId>,
+        (outcome, is_verdict): (Outcome, bool),
+        effects: &mut Vec<SessionEffect>,
+    ) {
         let (resource, prepared_at, inquiry_count) = match self.branches.get_mut(&branch) {
             Some(TrackedBranch::Decided(decided)) if decided.outcome != outcome => {
                 return effects.push(SessionEffect::Notice(SessionNotice::Contradiction {
@@ -103,7 +137,7 @@ impl Session {
             }
             Some(TrackedBranch::Decided(decided)) if decided.awaits_redelivery() => {
                 self.timers.cancel(SessionTimer::Branch(branch));
-                return effects.push(decided.finish(branch));
+                return self.finish(branch, effects);
             }
             // Duplicate delivery. Only one attempt runs at a time, and failed attempts follow their own retry
             // schedule.
@@ -124,9 +158,10 @@ impl Session {
                 None => return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownBranch)),
             },
         };
-        let mut decided = KnownOutcome {
+        let decided = KnownOutcome {
             resource,
             outcome,
+            is_verdict,
             prepared_at,
             inquiry_count,
             is_in_flight: false,
@@ -136,9 +171,49 @@ impl Session {
             hazard: None,
             awaited_by: None,
         };
-        effects.push(decided.finish(branch));
         self.branches.insert(branch, TrackedBranch::Decided(decided));
         self.timers.cancel(SessionTimer::Branch(branch));
+        self.finish(branch, effects);
+    }
+
+    /// Starts an attempt to apply the outcome, unless one is running, or the server has yet to be inspected.
+    pub(super) fn finish(&mut self, branch: BranchId, effects: &mut Vec<SessionEffect>) {
+        let resource = self.branches.get(&branch).and_then(TrackedBranch::resource);
+        let clearance = resource.and_then(|resource| self.clearance(resource));
+        let is_held = clearance.map(|clearance| clearance.holds(branch.gtid));
+        let Some(TrackedBranch::Decided(decided)) = self.branches.get_mut(&branch) else {
+            return;
+        };
+        match is_held {
+            _ if decided.is_in_flight => {}
+            None => {}
+            // The outcome is from before the loss was known. A listing adopts the branch again.
+            Some(true) if !decided.is_verdict => self.forget(branch, effects),
+            Some(_) => {
+                decided.is_in_flight = true;
+                if let Some(unknown) = &mut decided.unknown {
+                    unknown.is_reported = false;
+                }
+                effects.push(SessionEffect::Finish {
+                    branch,
+                    resource: decided.resource,
+                    outcome: decided.outcome,
+                });
+            }
+        }
+    }
+
+    /// Starts the attempts that have waited for the inspection of the database's server.
+    pub(in crate::session) fn resume_finishing(
+        &mut self,
+        resource: ResourceId,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        let branches = self.branches.iter();
+        let own = branches.filter(|(_, entry)| entry.resource() == Some(resource));
+        for branch in Vec::from_iter(own.map(|(branch, _)| *branch)) {
+            self.finish(branch, effects);
+        }
     }
 
     pub(in crate::session) fn on_finished(
@@ -173,10 +248,21 @@ impl Session {
             return;
         }
         match finished {
-            // There is nothing to roll back, and an abort needs no acknowledgement. If the database lists the
-            // branch later, it inquires again.
-            Ok(store::FinishResult::Unknown(_)) if outcome == Outcome::Aborted => {
-                self.forget(branch, effects);
+            // The branch has committed (T35). That is no hazard if the abort was only presumed because the outcome has
+            // expired, which the leader knows.
+            Ok(store::FinishResult::Unknown(detail)) if outcome == Outcome::Aborted => {
+                let text = truncate_text(detail);
+                match self.send(
+                    SessionRequest::Hazard {
+                        branch,
+                        resource,
+                        text,
+                    },
+                    effects,
+                ) {
+                    true => self.forget(branch, effects),
+                    false => _ = self.schedule_finish(now, branch),
+                }
             }
             Ok(store::FinishResult::Unknown(detail)) => self.on_unknown(now, branch, detail, effects),
             Err(text) => {

@@ -11,7 +11,9 @@
 mod delivery;
 mod lost_initiator;
 
+use super::inspection::ServerState;
 use super::{Session, SessionEffect, SessionIgnoreReason, SessionNotice, SessionTimer, UnfinishedBranch};
+use crate::loss::ServerId;
 use crate::store::{BranchContext, InDoubtBranch};
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -43,6 +45,7 @@ pub(super) struct ResourceState {
     pub(super) attachment: AttachmentState,
     /// The coordinator's restore count as recorded in this database.
     pub(super) restore_count: u32,
+    pub(super) server: ServerState,
     /// Whether a listing has succeeded. The first one contains branches of previous runs, which inquire
     /// immediately.
     is_listed: bool,
@@ -86,6 +89,8 @@ pub(super) struct InDoubtEntry {
 pub(super) struct KnownOutcome {
     resource: ResourceId,
     outcome: Outcome,
+    /// Whether the outcome is a verdict, which alone finishes a held branch.
+    is_verdict: bool,
     prepared_at: UnixMillis,
     inquiry_count: u32,
     is_in_flight: bool,
@@ -120,7 +125,7 @@ impl Hash for InDoubtEntry {
 impl Hash for KnownOutcome {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let absent_count = |unknown: &SuspectedHazard| unknown.absent_count.min(MIN_ABSENT_LISTINGS);
-        (self.resource, self.outcome, self.is_in_flight).hash(state);
+        (self.resource, self.outcome, self.is_verdict, self.is_in_flight).hash(state);
         (
             self.unknown.as_ref().map(absent_count),
             &self.hazard,
@@ -133,19 +138,6 @@ impl Hash for KnownOutcome {
 impl KnownOutcome {
     fn awaits_redelivery(&self) -> bool {
         self.unknown.as_ref().is_some_and(|unknown| unknown.is_reported)
-    }
-
-    /// Starts an attempt to apply the outcome.
-    fn finish(&mut self, branch: BranchId) -> SessionEffect {
-        self.is_in_flight = true;
-        if let Some(unknown) = &mut self.unknown {
-            unknown.is_reported = false;
-        }
-        SessionEffect::Finish {
-            branch,
-            resource: self.resource,
-            outcome: self.outcome,
-        }
     }
 }
 
@@ -198,14 +190,16 @@ impl Session {
         now: Now,
         database: Database,
         restore_count: u32,
+        server: Option<ServerId>,
         effects: &mut Vec<SessionEffect>,
     ) {
         let Database { id: resource, name } = database;
-        if let Some(known) = self.resources.get(&resource) {
+        if self.resources.contains_key(&resource) {
             effects.push(SessionEffect::Ignored(SessionIgnoreReason::DuplicateResource));
-            return match known.attachment {
-                AttachmentState::Attached => effects.push(SessionEffect::Attached { resource }),
-                AttachmentState::New | AttachmentState::Rejected(_) => self.attach_late(resource, effects),
+            self.on_server_seen(resource, server, effects);
+            return match self.is_attached(resource) {
+                true => effects.push(SessionEffect::Attached { resource }),
+                false => self.attach_late(resource, effects),
             };
         }
         let state = ResourceState {
@@ -214,6 +208,7 @@ impl Session {
             finished_while_listing: BTreeSet::new(),
             attachment: AttachmentState::New,
             restore_count,
+            server: ServerState::new(server),
             is_listed: false,
             lost_initiators: BTreeSet::new(),
             warned_at: None,
@@ -230,6 +225,7 @@ impl Session {
             return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownResource));
         }
         self.timers.cancel(SessionTimer::List(resource));
+        self.timers.cancel(SessionTimer::Inspection(resource));
         let branches = self.branches.iter();
         let abandoned = branches.filter(|(_, entry)| entry.resource() == Some(resource));
         for branch in Vec::from_iter(abandoned.map(|(branch, _)| *branch)) {
@@ -581,10 +577,8 @@ impl Session {
             Some(TrackedBranch::Decided(decided)) if decided.awaits_redelivery() => {
                 self.forget(branch, effects);
             }
-            Some(TrackedBranch::Decided(decided)) if !decided.is_in_flight => {
-                effects.push(decided.finish(branch));
-            }
-            Some(TrackedBranch::Working | TrackedBranch::Decided(_)) | None => {}
+            Some(TrackedBranch::Decided(_)) => self.finish(branch, effects),
+            Some(TrackedBranch::Working) | None => {}
         }
     }
 

@@ -13,6 +13,7 @@ use synod_proto::session::{AbortCause, AbortKind, Decision, Outcome, Rejection};
 mod branches;
 mod denials;
 mod failover;
+mod inspection;
 mod listings;
 mod lost_initiator;
 mod random;
@@ -82,6 +83,7 @@ pub(super) fn attach(resource: ResourceId) -> SessionInput {
     SessionInput::Attach {
         resource: resource.into(),
         restore_count: 0,
+        server: None,
     }
 }
 
@@ -90,6 +92,8 @@ pub(super) fn attached(request: u64, cluster_id: ClusterId, restore_count: u32) 
         request: RequestId(request),
         cluster_id,
         restore_count,
+        lost_up_to: None,
+        witnesses: Vec::new(),
     }
 }
 
@@ -414,6 +418,7 @@ fn restore_count_survives_a_service_restart() {
     let attach = SessionInput::Attach {
         resource: RESOURCE.into(),
         restore_count: 1,
+        server: None,
     };
     let mut early = session();
     early.step(at(0), attach.clone());

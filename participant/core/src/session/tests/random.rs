@@ -159,6 +159,8 @@ impl CurrentStream {
                     request: self.attachment,
                     cluster_id,
                     restore_count: 0,
+                    lost_up_to: None,
+                    witnesses: Vec::new(),
                 },
                 leader,
             },
@@ -231,6 +233,7 @@ fn run(
         SessionInput::Attach {
             resource: RESOURCE.into(),
             restore_count: 0,
+            server: None,
         },
         true,
     );

@@ -17,6 +17,7 @@ pub(super) fn name_of_ignored(reason: SessionIgnoreReason) -> &'static str {
         SessionIgnoreReason::DuplicateResource => "ignored: database already attached",
         SessionIgnoreReason::ListFailed => "ignored: listing failed",
         SessionIgnoreReason::Undecided => "ignored: undecided",
+        SessionIgnoreReason::Held => "ignored: database held or not inspected",
     }
 }
 
@@ -27,6 +28,8 @@ pub(super) fn name_of_notice(notice: &SessionNotice) -> &'static str {
         SessionNotice::Rejected { .. } => "notice: session rejected",
         SessionNotice::ForeignCoordinator { .. } => "notice: foreign coordinator",
         SessionNotice::FinishFailed { .. } => "notice: phase 2 failed",
+        SessionNotice::InspectionFailed { .. } => "notice: inspection failed",
+        SessionNotice::Loss { .. } => "notice: lost commits",
         SessionNotice::LongInDoubt { .. } => "notice: branch in doubt for long",
         SessionNotice::Hazard { .. } => "notice: heuristic hazard",
         SessionNotice::Contradiction { .. } => "notice: contradictory outcomes",

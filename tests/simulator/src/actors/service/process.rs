@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use synod::resource::{FinishResult, ResourceManager};
+use synod_participant_core::loss::{Inspection, ServerId};
 use synod_participant_core::session::{
     ConnectionId, Session, SessionConfig, SessionEffect, SessionInput, SessionNotice,
 };
@@ -252,6 +253,18 @@ impl SimServiceProcess {
                 }
             }
             SessionEffect::Reply { ticket, reply } => self.state.on_reply(ticket, reply),
+            SessionEffect::Inspect {
+                resource,
+                server,
+                inspection,
+            } => {
+                self.tasks.spawn(Box::pin(inspect(
+                    self.state.clone(),
+                    resource,
+                    server,
+                    inspection,
+                )));
+            }
             SessionEffect::Finish {
                 branch,
                 resource,
@@ -324,6 +337,11 @@ impl SimServiceProcess {
                 {
                     self.state.count("leader found by a probe");
                 }
+                // The database of a bank never goes back in time, whatever crashes.
+                if let SessionNotice::Loss { resource, span } = notice {
+                    self.violations
+                        .push(format!("database {resource} reported a loss from {span}"));
+                }
                 if let SessionNotice::Contradiction { branch, first, .. } = notice {
                     self.violations.push(format!(
                         "branch {branch} first received {first} and then the opposite outcome"
@@ -363,6 +381,21 @@ async fn attach(state: Rc<ProcessState>) {
     state.input(SessionInput::Attach {
         resource,
         restore_count,
+        // A process opens its database once.
+        server: Some(ServerId::default()),
+    });
+}
+
+async fn inspect(state: Rc<ProcessState>, resource: ResourceId, server: ServerId, inspection: Inspection) {
+    let store = state.own_store();
+    let ledger = store.redb.ledger().expect("redb is a built-in store");
+    state.disk_latency().await;
+    let found = ledger.inspect(inspection, store.in_doubt()).await;
+    state.input(SessionInput::Inspected {
+        resource,
+        server,
+        inspection,
+        found: found.map_err(|error| error.to_string()),
     });
 }
 
@@ -383,9 +416,13 @@ async fn finish(state: Rc<ProcessState>, branch: BranchId, resource: ResourceId,
         None => Err(format!("the database {resource} is not attached")),
         Some(store) if store.is_hidden(&state, branch) => {
             state.count("prepared branch reported as unknown");
-            Ok(FinishResult::Unknown(
-                "the connection that prepared it is still open".to_string(),
-            ))
+            Ok(match outcome {
+                Outcome::Committed => {
+                    FinishResult::Unknown("the connection that prepared it is still open".to_string())
+                }
+                // The next listing finds the branch again.
+                Outcome::Aborted => FinishResult::Applied,
+            })
         }
         Some(store) => {
             state.disk_latency().await;

@@ -1,5 +1,5 @@
-//! Rolls a sender's database back to an earlier state. A database with branches is never rolled back, because it would
-//! lose votes and commits that the coordinator relies on (D7).
+//! Rolls a sender's database back to an earlier state. A database with branches is rolled back only in the scenarios
+//! for T34, since that loses commits which the checkers expect.
 
 use super::messages::Messaging;
 use super::process_state::ProcessState;

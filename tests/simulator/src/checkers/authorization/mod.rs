@@ -355,6 +355,9 @@ impl AuthorizationChecker {
             | SessionResponse::Prepare { resource, .. }
             | SessionResponse::Watermark { resource, .. }
             | SessionResponse::Prove { resource, .. } => return self.may_serve(subject, *resource, slots),
+            SessionResponse::LossVerdicts(verdicts) => {
+                return self.may_serve(subject, verdicts.resource, slots);
+            }
             SessionResponse::InquiryResponse { branch, .. } => {
                 let inquiry = self.inquiries.get(&(sent.session, *branch));
                 return inquiry.is_some_and(|(resource, first)| {

@@ -22,6 +22,7 @@ pub(super) fn role_permits(role: Role, request: &SessionRequest) -> bool {
         | SessionRequest::Inquire { .. }
         | SessionRequest::Acknowledge { .. }
         | SessionRequest::Hazard { .. }
+        | SessionRequest::Loss(_)
         | SessionRequest::Proved { .. } => OWNERS,
         SessionRequest::PrepareAndDecide { .. }
         | SessionRequest::Voted(_)
@@ -58,6 +59,7 @@ pub(super) fn databases(request: &SessionRequest) -> Vec<ResourceId> {
     match request {
         SessionRequest::Attach { resources, .. } => resources.iter().map(|database| database.id).collect(),
         SessionRequest::Voted(voted) => vec![voted.resource],
+        SessionRequest::Loss(report) => vec![report.resource],
         SessionRequest::Waiting(report) => vec![report.resource],
         SessionRequest::Progress(progress) => {
             progress.lock_wait.iter().map(|(resource, _)| *resource).collect()

@@ -109,6 +109,7 @@ impl ModelParticipant {
             SessionInput::Attach {
                 resource: Self::resource(self.role).into(),
                 restore_count: 0,
+                server: None,
             },
             sent,
         )

@@ -1,0 +1,110 @@
+//! The state that detects a database's lost commits, and records what operators have decided about them (T34). It is empty
+//! before protocol version 3.
+
+use alloc::collections::BTreeMap;
+use serde::{Deserialize, Serialize};
+use synod_proto::ids::{BranchId, Gtid, ResourceId, UnixMillis};
+use synod_proto::loss::{LossCommand, LostSpan, Witness};
+use synod_proto::session::Outcome;
+
+/// Maximum number of resolutions. The oldest is dropped first, and a held branch that it missed needs another one.
+const MAX_RESOLUTIONS: usize = 2048;
+
+/// Maximum number of contradictions. Any service can report them for its database, and the alert needs only one.
+const MAX_CONTRADICTIONS: usize = 1024;
+
+/// Time for which databases are asked whether they have committed a transaction that an operator has aborted.
+const CONTRADICTION_WINDOW_MS: u64 = 30 * 86_400_000;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct LossState {
+    witnesses: BTreeMap<ResourceId, Witness>,
+    /// The last loss of each database that an operator has accepted.
+    released: BTreeMap<ResourceId, LostSpan>,
+    resolutions: BTreeMap<Gtid, Resolution>,
+    /// Branches that have committed although their transaction was rolled back, until an operator settles them.
+    contradictions: BTreeMap<BranchId, Contradiction>,
+}
+
+/// An operator's decision about a transaction whose fate the log could not determine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+struct Resolution {
+    outcome: Outcome,
+    recorded_at: UnixMillis,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Contradiction {
+    pub resource: ResourceId,
+    pub recorded_at: UnixMillis,
+}
+
+impl LossState {
+    pub(super) fn apply(&mut self, command: LossCommand, recorded_at: UnixMillis) {
+        match command {
+            LossCommand::Witness(witnesses) => self.witnesses.extend(witnesses),
+            LossCommand::Resolve(gtid, outcome, _) => self.resolve(gtid, outcome, recorded_at),
+            LossCommand::Release(losses, _) => self.released.extend(losses),
+            LossCommand::Contradict(branch, resource) if self.accepts_contradiction(branch) => {
+                let contradiction = Contradiction {
+                    resource,
+                    recorded_at,
+                };
+                self.contradictions.insert(branch, contradiction);
+            }
+            LossCommand::Contradict(..) => {}
+        }
+    }
+
+    /// Replaces an earlier resolution, since the same backup may be restored again.
+    pub(super) fn resolve(&mut self, gtid: Gtid, outcome: Outcome, recorded_at: UnixMillis) {
+        if self.resolutions.len() >= MAX_RESOLUTIONS
+            && let Some((&oldest, _)) = self.resolutions.iter().min_by_key(|(_, one)| one.recorded_at)
+        {
+            self.resolutions.remove(&oldest);
+        }
+        self.resolutions.insert(gtid, Resolution { outcome, recorded_at });
+    }
+
+    /// Removes a contradiction, and the resolution that would raise it again. Returns whether there was one.
+    pub(super) fn settle(&mut self, branch: BranchId) -> bool {
+        let is_known = self.contradictions.remove(&branch).is_some();
+        if is_known {
+            self.resolutions.remove(&branch.gtid);
+        }
+        is_known
+    }
+
+    #[must_use]
+    pub fn witness(&self, resource: ResourceId) -> Option<Witness> {
+        self.witnesses.get(&resource).copied()
+    }
+
+    pub(crate) fn is_released(&self, resource: ResourceId, span: LostSpan) -> bool {
+        self.released.get(&resource) == Some(&span)
+    }
+
+    #[must_use]
+    pub fn resolution(&self, gtid: Gtid) -> Option<Outcome> {
+        self.resolutions.get(&gtid).map(|resolution| resolution.outcome)
+    }
+
+    /// Returns the transactions that operators have recently aborted, although an absent database may have committed them.
+    pub(crate) fn presumed_aborts(&self, now: UnixMillis) -> impl Iterator<Item = Gtid> {
+        let since = now.minus(CONTRADICTION_WINDOW_MS);
+        let resolutions = self.resolutions.iter();
+        resolutions
+            .filter(move |(_, one)| one.outcome == Outcome::Aborted && one.recorded_at >= since)
+            .map(|(gtid, _)| *gtid)
+    }
+
+    /// Returns whether a contradiction of this branch would be recorded.
+    pub(crate) fn accepts_contradiction(&self, branch: BranchId) -> bool {
+        self.contradictions.len() < MAX_CONTRADICTIONS && !self.contradictions.contains_key(&branch)
+    }
+
+    #[must_use]
+    pub fn contradictions(&self) -> &BTreeMap<BranchId, Contradiction> {
+        &self.contradictions
+    }
+}
