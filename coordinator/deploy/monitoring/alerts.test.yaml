@@ -218,14 +218,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: synod, cluster_name: synod, database: stock }
             exp_annotations:
-              summary: A branch of a committed transaction did not commit in the database stock.
+              summary: The database stock has lost commits, or a branch there did not follow its outcome.
               runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodheuristichazard
       - alertname: SynodHeuristicHazard
         eval_time: 3m
         exp_alerts:
           - exp_labels: { severity: critical, job: synod, cluster_name: synod, database: stock }
             exp_annotations:
-              summary: A branch of a committed transaction did not commit in the database stock.
+              summary: The database stock has lost commits, or a branch there did not follow its outcome.
               runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodheuristichazard
       - { alertname: SynodHeuristicHazard, eval_time: 10m, exp_alerts: [] }
 

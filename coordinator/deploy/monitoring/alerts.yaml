@@ -103,7 +103,7 @@ groups:
         expr: max by (job, cluster_name, database) (max_over_time(synod_database_hazards[5m])) > 0
         labels: { severity: critical }
         annotations:
-          summary: A branch of a committed transaction did not commit in the database {{ $labels.database }}.
+          summary: The database {{ $labels.database }} has lost commits, or a branch there did not follow its outcome.
           runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodheuristichazard
 
       - alert: SynodServiceDown
