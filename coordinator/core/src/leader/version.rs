@@ -3,7 +3,8 @@
 //!
 //! The entry that raises the version stops every replica whose binary does not support it. The leader
 //! therefore proposes it only after all members, including learners, have supported the version for a minute.
-//! A new or restored cluster has no binary to return to, and does not wait. Like a membership change, the entry is a barrier, so no member can join meanwhile.
+//! A new or restored cluster has no binary to return to, and does not wait.
+//! Like a membership change, the entry is a barrier, so no member can join meanwhile.
 
 use super::requests::invalid;
 use super::{LeaderContext, LeaderState};

@@ -543,16 +543,18 @@ fn transfer_target_campaigns_immediately() {
     bench.sync(&requested);
     let leads = bench.receive(2, promise(own, vec![]));
     assert_eq!(leads.responses, vec![]);
-    let slot = Slot(1);
     bench.sync(&leads);
-    let serves = bench.receive(2, PeerMessage::Accepted { ballot: own, slot });
-    assert_eq!(serves.responses, vec![], "the audit record is not decided yet");
-    bench.sync(&serves);
-    let slot = Slot(2);
+    // These entries establish the new cluster and its protocol version.
+    for slot in [1, 2].map(Slot) {
+        let serves = bench.receive(2, PeerMessage::Accepted { ballot: own, slot });
+        assert_eq!(serves.responses, vec![], "the audit record is not decided yet");
+        bench.sync(&serves);
+    }
+    let slot = Slot(3);
     let recorded = bench.receive(2, PeerMessage::Accepted { ballot: own, slot });
     let done = SessionResponse::MembersChanged {
         request: RequestId(1),
-        slot: 2,
+        slot: 3,
     };
     assert_eq!(recorded.responses.first().map(|one| &one.response), Some(&done));
 }

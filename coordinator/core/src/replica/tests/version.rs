@@ -7,10 +7,9 @@ use synod_proto::session::MemberAction;
 use synod_snapshots::assert_snapshot;
 
 /// Protocol version of the older binaries in these tests.
-const OLDER: ProtocolVersion = ProtocolVersion::NEWEST;
+const OLDER: ProtocolVersion = ProtocolVersion::FIRST;
 
-/// The version of the newer binaries. It exists only in tests.
-const NEWER: ProtocolVersion = ProtocolVersion(OLDER.0 + 1);
+const NEWER: ProtocolVersion = ProtocolVersion::NEWEST;
 
 /// Replica 1 of three, running a binary that supports versions up to `newest_version`.
 fn replica_with(newest_version: ProtocolVersion) -> ReplicaFixture {
@@ -84,7 +83,11 @@ fn j9_log_version_is_raised_a_minute_after_all_members_support_it() {
 fn j9_a_new_cluster_starts_at_the_newest_version_and_audits_a_leader_transfer() {
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
-    assert_eq!(bench.replica.status().version, ProtocolVersion::NEWEST);
+    for peer in [2, 3] {
+        bench.step(connect_with_version(peer, NEWER));
+    }
+    lead_for(&mut bench, own, 1);
+    assert_eq!(bench.replica.status().version, NEWER);
     let lead = OperatorAction::ChangeMember(MemberAction::Lead, ReplicaId(1));
     let out = bench.send_request(operator_command(1, lead));
     bench.sync_all(out);

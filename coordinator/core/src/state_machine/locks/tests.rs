@@ -15,6 +15,7 @@ use synod_proto::ids::{
 use synod_proto::locks::{
     ForceRelease, LeaseGrant, LockClaim, LockCommand, LockMode, LockName, LockServiceResponse, PutValue,
 };
+use synod_proto::loss::LossCommand;
 use synod_proto::session::{AbortKind, Decision, TransactionFilter};
 use synod_proto::text::AuditInfo;
 use synod_proto::version::ProtocolVersion;
@@ -489,7 +490,12 @@ fn a20_altered_checkpoint_is_rejected_or_usable() {
     let finish = Command::Delivered(vec![pinned.gtid]);
     let acknowledge = Command::Delivered(vec![delivered.gtid]);
     log.entry(&[pinned, delivered, aborted].map(Command::Decide));
-    log.entry(&[acknowledge]);
+    log.entry(&[acknowledge, Command::RaiseVersion(ProtocolVersion::NEWEST)]);
+    let branch = Gtid::new(UnixMillis(1), [9; 10]).placeholder_branch();
+    log.entry(&[Command::Loss(LossCommand::Contradict(
+        branch,
+        ResourceId([2; 16]),
+    ))]);
     let decode = |chunks: &[Vec<u8>]| {
         let mut decoder = StateDecoder::for_format(FORMAT, ProtocolVersion::NEWEST)?;
         chunks
