@@ -142,6 +142,7 @@ mod ledger;
 mod panic;
 mod pruning;
 mod random;
+mod risk;
 mod spawn_on_drop;
 mod task_lease;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "rabbitmq"))]

@@ -420,6 +420,28 @@ tests:
               runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodinboxsourcegap
       - { alertname: SynodInboxSourceGap, eval_time: 2m, exp_alerts: [] }
 
+  # Either kind of risk is enough. A short one, as during a failover, is not.
+  - interval: 1m
+    input_series:
+      - { series: 'synod_participant_risks{job="orders",instance="a",database="orders"}', values: 0x10 }
+      - { series: 'synod_outbox_risks{job="orders",instance="a",database="orders"}', values: 1x10 }
+      - { series: 'synod_participant_risks{job="stock",instance="a",database="stock"}', values: 1x10 }
+      - { series: 'synod_outbox_risks{job="stock",instance="a",database="stock"}', values: 0x10 }
+      - { series: 'synod_participant_risks{job="billing",instance="a",database="billing"}', values: 0x3 1x3 0x3 }
+    alert_rule_test:
+      - { alertname: SynodUnacceptedRisk, eval_time: 4m, exp_alerts: [] }
+      - alertname: SynodUnacceptedRisk
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: orders, database: orders }
+            exp_annotations:
+              summary: The database orders is used with a setting that can lose or repeat work.
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodunacceptedrisk
+          - exp_labels: { severity: warning, job: stock, database: stock }
+            exp_annotations:
+              summary: The database stock is used with a setting that can lose or repeat work.
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodunacceptedrisk
+
   # One instance that reads the database is enough.
   - interval: 1m
     input_series:

@@ -175,6 +175,14 @@ groups:
           summary: A prepared branch has held its locks in the database {{ $labels.database }} for {{ $value | humanizeDuration }}.
           runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodbranchindoubt
 
+      - alert: SynodUnacceptedRisk
+        expr: max by (job, database) (synod_participant_risks > 0 or synod_outbox_risks > 0)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The database {{ $labels.database }} is used with a setting that can lose or repeat work.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodunacceptedrisk
+
   - name: synod-messages
     rules:
       # Every instance of a service reports the same queues, so these rules take the maximum.

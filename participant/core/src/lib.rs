@@ -17,6 +17,7 @@
 //! | [`loss`] | 5 delivery | decides whether a database's server has lost acknowledged commits |
 //! | [`relay`] | 6 relay | decides which outbox messages are read, sent and retried, and by which process |
 //! | [`inbox`] | 7 inbox | groups deliveries into transactions, and checks them against the horizon |
+//! | [`risk`] | before 1 | rejects the first use of an unsafe server or topic |
 //!
 //! The core is deterministic: every step receives [`Now`], `next_timeout` returns when to step again, and
 //! randomness comes from a seed given at construction. The same seed and inputs produce the same outputs.
@@ -36,6 +37,7 @@ pub mod gate;
 pub mod inbox;
 pub mod loss;
 pub mod relay;
+pub mod risk;
 pub mod scope;
 pub mod session;
 pub mod shared_branch;

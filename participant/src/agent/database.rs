@@ -424,6 +424,7 @@ impl<S: Store> Database for SqlDatabase<S> {
         phase: Phase,
         input: &RawValue,
     ) -> Result<BarrierPlan, BarrierError> {
+        self.store.admit_handlers().await?;
         self.barrier.plan(id, phase, input).await
     }
 
@@ -439,6 +440,7 @@ impl<S: Store> Database for SqlDatabase<S> {
     }
 
     async fn inbox(&self, topic: &str, handler: Arc<dyn ExternalHandler>) -> Result<Inbox, InboxError> {
+        self.store.admit_handlers().await?;
         Inbox::builder(&self.store, &self.service)
             .handle_externally(topic, handler)
             .open()

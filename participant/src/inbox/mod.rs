@@ -99,6 +99,8 @@ use crate::error::text::impl_debug_as_display;
 use crate::outbox::store::OutboxTables;
 use crate::outbox::{DeadLetterPolicy, SendError, Sink, check_name};
 use crate::pruning::Pruner;
+use crate::resource::ResourceError;
+use crate::risk::{self, AcceptanceTable, RiskWatch, Usage};
 use crate::transaction::AsDatabase;
 use apply::{Applier, Handler};
 use store::Retention;
@@ -145,6 +147,7 @@ struct InboxInner {
     )]
     pruner: Arc<Pruner>,
     _pruning: AbortOnDropHandle<()>,
+    _risk_watch: Option<RiskWatch>,
 }
 
 impl std::fmt::Debug for Inbox {
@@ -158,7 +161,8 @@ impl std::fmt::Debug for Inbox {
 
 impl Inbox {
     /// Starts configuring an inbox. Messages are deduplicated per `name`, so all processes of a consumer must use the
-    /// same one, and it must never change. A database can hold several inboxes.
+    /// same one, and it must never change. A database can hold several inboxes, but a second one for the same topic
+    /// applies each message again, so an operator must [declare](crate::stores::Risk::SecondConsumer) it.
     pub fn builder<S: InboxStore>(
         database: &impl AsDatabase<Database = S>,
         name: impl Into<String>,
@@ -208,7 +212,7 @@ impl Inbox {
     /// Returns the name of the default Kafka consumer group. Inboxes with the same name in two databases must not share
     /// one, since each would get only some of the messages.
     #[cfg(feature = "kafka")]
-    pub(crate) async fn group_name(&self) -> Result<String, crate::resource::ResourceError> {
+    pub(crate) async fn group_name(&self) -> Result<String, ResourceError> {
         Ok(format!("{}-{}", self.name(), self.inner.tables.resource().await?))
     }
 
@@ -374,13 +378,20 @@ impl<S: InboxStore> InboxBuilder<S> {
     /// Creates the inbox and starts its background tasks, which end when its last clone is dropped.
     ///
     /// # Errors
-    /// Fails if the inbox's name or a topic is invalid.
-    #[allow(clippy::unused_async, reason = "ensures that it is called in a runtime")]
+    /// Fails if the inbox's name or a topic is invalid, if the database is unavailable, or if an inbox with another name handles
+    /// one of the topics in this database, and no operator has [declared](crate::stores::Risk::SecondConsumer) this one.
     pub async fn open(self) -> Result<Inbox, InboxError> {
         check_name("inbox", &self.name).map_err(InboxError::Invalid)?;
         for topic in self.handlers.keys() {
             check_name("topic", topic).map_err(InboxError::Invalid)?;
         }
+        let tables = self.store.outbox_tables();
+        let (table, name) = (tables.acceptances(), self.name.clone());
+        let topics = Vec::from_iter(self.handlers.keys().cloned());
+        let risk_watch =
+            risk::admit(move || assess_name(table.clone(), name.clone(), topics.clone())).await?;
+        // A name that arrives later is rejected or raises its own alert, so only an existing alert needs watching.
+        let risk_watch = (self.store.risk_monitor().message_risk_count() > 0).then_some(risk_watch);
         self.store.enforce_deadlines();
         let (shared_batches, duplicate_count) = (
             Arc::new(Semaphore::new(shared_batch_count(
@@ -418,16 +429,31 @@ impl<S: InboxStore> InboxBuilder<S> {
         let inner = InboxInner {
             topics: topics.collect(),
             name: self.name,
-            tables: self.store.outbox_tables(),
+            tables,
             retries: self.retries,
             duplicate_count,
             pruner,
             _pruning: AbortOnDropHandle::new(tokio::spawn(pruning)),
+            _risk_watch: risk_watch,
         };
         Ok(Inbox {
             inner: Arc::new(inner),
         })
     }
+}
+
+/// Fails if the inbox would be an undeclared second consumer of one of its topics (T36).
+async fn assess_name(
+    table: Arc<dyn AcceptanceTable>,
+    name: String,
+    topics: Vec<String>,
+) -> Result<(), ResourceError> {
+    let handler = |topic| Usage::Handler {
+        consumer: name.clone(),
+        topic,
+    };
+    let usages = Vec::from_iter(topics.into_iter().map(|topic| (handler(topic), Vec::new())));
+    risk::assess_all(&*table, &usages).await
 }
 
 impl_debug_as_display!(InboxError);
@@ -441,5 +467,5 @@ pub enum InboxError {
     Invalid(String),
     /// The database returned an error.
     #[error(transparent)]
-    Resource(#[from] crate::resource::ResourceError),
+    Resource(#[from] ResourceError),
 }

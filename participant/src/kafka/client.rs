@@ -144,11 +144,18 @@ pub(super) enum TopicError {
     Unavailable(String),
 }
 
-/// Returns the lowest replica count of a topic's partitions. Blocks for up to [`METADATA_TIMEOUT`].
+pub(super) struct TopicReplication {
+    /// The lowest among the topic's partitions.
+    pub(super) replica_count: usize,
+    /// The brokers that are running.
+    pub(super) broker_count: usize,
+}
+
+/// Looks a topic up. Blocks for up to [`METADATA_TIMEOUT`].
 pub(super) fn fetch_replica_count<C: ClientContext>(
     client: &Client<C>,
     topic: &str,
-) -> Result<usize, TopicError> {
+) -> Result<TopicReplication, TopicError> {
     let is_legal = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     if !(1..=MAX_TOPIC_BYTES).contains(&topic.len()) || !topic.chars().all(is_legal) {
         return Err(TopicError::Unusable(format!(
@@ -162,12 +169,16 @@ pub(super) fn fetch_replica_count<C: ClientContext>(
         return Err(TopicError::Unavailable(describe(&"the response is empty")));
     };
     match found.error().map(RDKafkaErrorCode::from) {
-        None => Ok((found
-            .partitions()
-            .iter()
-            .map(|partition| partition.replicas().len())
-            .min())
-        .unwrap_or(0)),
+        None => {
+            let replica_counts = found
+                .partitions()
+                .iter()
+                .map(|partition| partition.replicas().len());
+            Ok(TopicReplication {
+                replica_count: replica_counts.min().unwrap_or(0),
+                broker_count: metadata.brokers().len(),
+            })
+        }
         Some(RDKafkaErrorCode::UnknownTopicOrPartition) => Err(TopicError::Unusable(format!(
             "the Kafka topic `{topic}` does not exist; create it"
         ))),

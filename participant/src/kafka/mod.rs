@@ -79,8 +79,10 @@
 //! on time and retries. It stops at the first rejection, after which the sink sends the rest of its messages singly.
 //!
 //! # Limitations
-//! - Kafka acknowledges before it syncs, so durability comes from replication. The sink warns at startup if a topic has
-//!   fewer than 2 replicas or a `min.insync.replicas` below 2, or is compacted.
+//! - Kafka acknowledges before it syncs, so durability comes from replication. The sink rejects its first use of a
+//!   topic that is compacted, or has one replica in a cluster of several brokers, until an operator accepts that
+//!   [risk](crate::stores::Risk). Meanwhile the messages wait in the outbox. It warns about a single broker, and about a
+//!   `min.insync.replicas` of 1.
 //! - Adding partitions to a topic moves keys, which breaks their order.
 //! - If a broker loses the tail of a log, or a topic is re-created, a group's offset may be ahead of new messages, which
 //!   are then skipped. Stop the consumers and rewind the group; the inbox ignores the duplicates.
@@ -93,6 +95,7 @@
 mod client;
 mod credentials;
 mod gaps;
+mod risks;
 mod settings;
 mod sink;
 mod source;

@@ -6,17 +6,18 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rdkafka::ClientConfig;
-use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, ResourceSpecifier};
 use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer as _};
 
 use tokio::time::{Instant, timeout_at};
 
-use super::client::{KafkaClient, LastError, METADATA_TIMEOUT, TopicError, fetch_replica_count, lock};
+use super::client::{KafkaClient, LastError, TopicError, fetch_replica_count, lock};
+use super::risks::TopicDurability;
 use super::settings::{MESSAGE_TIMEOUT, gapless_config, producer_config};
 use crate::cloudevents::wire;
 use crate::error::BoxError;
+use crate::outbox::store::KafkaInspection;
 use crate::outbox::{Delivery, OutboxError, SendError, SendErrorKind, Sink};
 
 /// A shorter run would save no round trip.
@@ -24,9 +25,9 @@ const MIN_GAPLESS_RUN_LEN: usize = 3;
 
 /// A [`Sink`] that writes each message to the Kafka topic of the same name. See the [module](super) for its guarantees.
 ///
-/// While the cluster is unreachable, or the topic is missing or forbidden, messages wait in the outbox and `synod outbox
-/// status` shows the cause. A message that Kafka rejects, such as one above the topic's `max.message.bytes`, uses up its
-/// attempts and becomes a dead letter.
+/// While the cluster is unreachable, or the topic is missing, forbidden or [unsafe](super#limitations), messages wait in
+/// the outbox and `synod outbox status` shows the cause. A message that Kafka rejects, such as one above the topic's
+/// `max.message.bytes`, uses up its attempts and becomes a dead letter.
 pub struct KafkaSink {
     topic_template: String,
     batching: Producer,
@@ -102,23 +103,30 @@ impl Sink for KafkaSink {
     }
 
     async fn ready(&self, topic: &str) -> Result<(), BoxError> {
-        let topic = self.kafka_topic(topic);
-        let (client, name) = (self.batching.client()?, topic.clone());
+        let (client, topic) = (self.batching.client()?, self.kafka_topic(topic));
         let fetched =
-            tokio::task::spawn_blocking(move || fetch_replica_count(client.client(), &name)).await?;
-        let replica_count = fetched.map_err(|error| match error {
+            tokio::task::spawn_blocking(move || fetch_replica_count(client.client(), &topic)).await?;
+        fetched.map_err(|error| match error {
             TopicError::Unusable(reason) => reason,
             TopicError::Unavailable(reason) => self.batching.last_error.explain(reason),
         })?;
         self.batching.last_error.clear();
-        if lock(&self.checked_topics).insert(topic.clone()) {
-            tokio::spawn(warn_unless_durable(
-                self.batching.config.clone(),
-                topic,
-                replica_count,
-            ));
-        }
         Ok(())
+    }
+
+    async fn inspect(&self, topic: &str) -> Option<KafkaInspection> {
+        let kafka_topic = self.kafka_topic(topic);
+        let durability = TopicDurability::fetch(&self.batching.config, &kafka_topic).await;
+        if let Ok(durability) = &durability
+            && lock(&self.checked_topics).insert(kafka_topic.clone())
+        {
+            durability.warn_about_defaults();
+        }
+        let findings = durability.map(|durability| durability.findings());
+        Some(KafkaInspection {
+            kafka_topic,
+            findings,
+        })
     }
 
     fn max_concurrent_runs(&self) -> usize {
@@ -254,43 +262,4 @@ fn is_rejection(code: RDKafkaErrorCode) -> bool {
         code,
         InvalidMessage | InvalidRecord | MessageBatchTooLarge | MessageSizeTooLarge
     )
-}
-
-async fn warn_unless_durable(config: ClientConfig, topic: String, replica_count: usize) {
-    // Kafka caps `min.insync.replicas` at the replica count, so both must be checked.
-    if replica_count < 2 {
-        tracing::warn!(
-            topic,
-            "the Kafka topic has only one replica, so a broker failure can lose delivered messages; use 3 replicas"
-        );
-    }
-    let settings = fetch_topic_settings(&config, &topic).await;
-    let setting = |name| settings.as_ref()?.get(name)?.value.as_deref();
-    match setting("min.insync.replicas").and_then(|count| count.parse::<u32>().ok()) {
-        Some(2..) => {}
-        Some(_) => tracing::warn!(
-            topic,
-            "the Kafka topic's `min.insync.replicas` is 1, so a broker failure can lose delivered messages; set it to 2"
-        ),
-        // Without the permission, the request succeeds and returns no settings.
-        None => tracing::warn!(
-            topic,
-            "cannot read the Kafka topic's `min.insync.replicas`; check that it is at least 2, or allow `DescribeConfigs`"
-        ),
-    }
-    if setting("cleanup.policy").is_some_and(|policy| policy.contains("compact")) {
-        tracing::warn!(
-            topic,
-            "the Kafka topic is compacted, so a consumer may see only the last message of a key; set `cleanup.policy=delete`"
-        );
-    }
-}
-
-async fn fetch_topic_settings(config: &ClientConfig, topic: &str) -> Option<ConfigResource> {
-    let admin = KafkaClient::<AdminClient<LastError>>::new(config, &LastError::default()).ok()?;
-    let options = AdminOptions::new().request_timeout(Some(METADATA_TIMEOUT));
-    let described = admin
-        .describe_configs(&[ResourceSpecifier::Topic(topic)], &options)
-        .await;
-    described.ok()?.pop()?.ok()
 }

@@ -23,7 +23,7 @@ use crate::error::BoxError;
 use crate::inbox::{GAP_TOPIC, Inbox};
 use crate::outbox::store::{DeliveryRecorder, INBOX_PREFIX, OutboxStore, OutboxTables, Side};
 use crate::pruning::Pruner;
-use crate::resource::{ResourceError, TaskLease};
+use crate::resource::{ResourceError, RiskMonitor, TaskLease};
 use crate::steps::{Barrier, BarrierStore};
 use crate::transaction::AsDatabase;
 
@@ -40,7 +40,7 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// `synod_step_`. It needs no coordinator.
 ///
 /// It covers every consumer in a database, including [steps](crate::steps) and the consumers of other processes, so all
-/// instances of a service report the same gauges; only the counters are those of this process. One instance samples
+/// instances of a service report the same gauges; only the counters and the risks are those of this process. One instance samples
 /// them every 5 s, or down to every 2 minutes if a backlog makes that slow, and the others copy its values. While a
 /// database is unavailable, its last values remain and `synod_outbox_sample_age_seconds` grows.
 #[derive(Debug)]
@@ -56,6 +56,7 @@ pub struct MessageMetrics {
 struct Sampler {
     latest: watch::Receiver<QueueSample>,
     recorder: Arc<DeliveryRecorder>,
+    risks: RiskMonitor,
     _task: Arc<AbortOnDropHandle<Infallible>>,
 }
 
@@ -201,6 +202,7 @@ impl Collector for MessageMetrics {
             }
         }
         self.encode_deliveries(&samples, &mut encoder)?;
+        self.encode_risks(&samples, &mut encoder)?;
         let mut duplicates = BTreeMap::<_, u64>::new();
         for (name, count) in &self.inboxes {
             *duplicates.entry([("consumer", &**name)]).or_default() += count.load(Ordering::Relaxed);
@@ -243,6 +245,22 @@ impl Collector for MessageMetrics {
 }
 
 impl MessageMetrics {
+    fn encode_risks(&self, samples: &[QueueSample], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let mut counts = BTreeMap::<_, u64>::new();
+        for (sample, sampler) in samples.iter().zip(&self.samplers) {
+            *counts.entry([("database", &*sample.database)]).or_default() +=
+                sampler.risks.message_risk_count();
+        }
+        encode_family(
+            encoder,
+            "synod_outbox_risks",
+            "Settings that can lose or repeat this process's messages, and that no operator has accepted.",
+            counts
+                .into_iter()
+                .map(|(labels, count)| (labels, ConstGauge::new(count))),
+        )
+    }
+
     fn encode_deliveries(&self, samples: &[QueueSample], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let counts = Vec::from_iter(self.samplers.iter().map(|one| one.recorder.counts().clone()));
         let mut deliveries = BTreeMap::<_, u64>::new();
@@ -329,6 +347,7 @@ impl Sampler {
         Self {
             latest,
             recorder,
+            risks: store.risk_monitor(),
             _task,
         }
     }

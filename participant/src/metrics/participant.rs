@@ -47,6 +47,7 @@ struct DatabaseSample {
     prepared_count: u64,
     oldest_prepared_age: Duration,
     pruning_lag: Duration,
+    risk_count: u64,
 }
 
 impl Collector for ParticipantMetrics {
@@ -129,6 +130,12 @@ impl Collector for ParticipantMetrics {
         )?;
         encode_family(
             &mut encoder,
+            "synod_participant_risks",
+            "Settings of the database's server that can split a transaction, and that no operator has accepted.",
+            databases().map(|(labels, sample)| (labels, ConstGauge::new(sample.risk_count))),
+        )?;
+        encode_family(
+            &mut encoder,
             "synod_participant_pruning_lag_seconds",
             "Time for which this process has been deleting expired commit markers, or failing to; 0 if it has caught up.",
             databases().map(|(labels, sample)| (labels, ConstGauge::new(sample.pruning_lag.as_secs_f64()))),
@@ -148,7 +155,9 @@ impl ParticipantMetrics {
                 prepared_count: 0,
                 oldest_prepared_age: Duration::ZERO,
                 pruning_lag: Duration::ZERO,
+                risk_count: 0,
             });
+            sample.risk_count += series.risks.transaction_risk_count();
             sample.is_attached &= session.attached_cluster_id(id).is_some();
             sample.pruning_lag = sample.pruning_lag.max(session.pruning_lag(id));
             for (.., age) in in_doubt.iter().filter(|(_, resource, _)| *resource == id) {

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use synod_proto::ids::Sequence;
 use synod_proto::message::Delivery;
 
-use super::declared_queue;
 use super::store::{
     AdminChange, AuditRecord, INBOX_PREFIX, MessageFilter, MessageState, OutboxStore, OutboxTables,
     QueueStatus, RowId, Side, StoredMessage,
 };
+use super::{check_name, declared_queue};
 use crate::admin::check_audit_info;
 use crate::error::text::impl_debug_as_display;
 use crate::resource::ResourceError;
+use crate::risk::Risk;
 use crate::transaction::AsDatabase;
 
 /// Number of rows that one transaction changes. Keeps it short, since relays may wait for its locks.
@@ -248,6 +249,27 @@ impl Admin {
         let change = AdminChange::Subscribe(declared_queue(consumer, topic).map_err(AdminError::Invalid)?);
         let record = format!("{author} subscribed {consumer} to {topic}: {reason}");
         Ok(self.tables.change(&change, &record, &[]).await? > 0)
+    }
+
+    /// Accepts a risk of the database or of one of its topics, which is then neither rejected nor raises an alert. Running processes
+    /// notice within a minute. Returns whether the acceptance is new.
+    ///
+    /// # Errors
+    /// [`AdminError::Invalid`] for an invalid name.
+    pub async fn accept(&self, risk: &Risk, author: &str, reason: &str) -> Result<bool, AdminError> {
+        check_audit_info(author, reason).map_err(AdminError::Invalid)?;
+        let row = risk.acceptance();
+        for (what, name) in [("topic", &row.topic), ("consumer", &row.consumer)] {
+            if !name.is_empty() {
+                check_name(what, name).map_err(AdminError::Invalid)?;
+            }
+        }
+        let record = format!("{author} accepted the risk {risk}: {reason}");
+        Ok(self
+            .tables
+            .change(&AdminChange::Accept(row), &record, &[])
+            .await?
+            > 0)
     }
 
     /// Returns the number of messages that [`unsubscribe`](Self::unsubscribe) would delete.

@@ -13,6 +13,9 @@ use synod_proto::message::{EVENT_TYPE_HEADER, SUBJECT_HEADER, header_bytes};
 
 use crate::error::PublishError;
 
+/// How much of an invalid name its error repeats. The SQL routines use the same number.
+const MAX_QUOTED_CHARS: usize = 512;
+
 /// The end of the year 9998. SQL timestamps and RFC 3339 end a year later.
 const MAX_DUE_TIME: UnixMillis = UnixMillis(253_370_764_799_999);
 
@@ -113,27 +116,17 @@ impl Message {
 
     pub(super) fn check(&self) -> Result<(), PublishError> {
         check_name("topic", &self.topic).map_err(PublishError::Invalid)?;
-        for (what, bytes, max_bytes) in [
-            ("the message's key", self.key.len(), MAX_MESSAGE_KEY_BYTES),
-            ("the message's body", self.body.len(), MAX_MESSAGE_BODY_BYTES),
-            (
-                "the message's headers",
-                header_bytes(&self.headers),
-                MAX_HEADER_BYTES,
-            ),
-        ] {
-            if bytes > max_bytes {
-                return Err(PublishError::TooLarge {
-                    what,
-                    bytes,
-                    max_bytes,
-                });
-            }
-        }
+        check_size("the message's key", self.key.len(), MAX_MESSAGE_KEY_BYTES)?;
+        check_size("the message's body", self.body.len(), MAX_MESSAGE_BODY_BYTES)?;
         let invalid = |text| Err(PublishError::Invalid(text));
         if self.headers.len() > MAX_HEADERS {
             return invalid(format!("a message can have at most {MAX_HEADERS} headers"));
         }
+        check_size(
+            "the message's headers",
+            header_bytes(&self.headers),
+            MAX_HEADER_BYTES,
+        )?;
         for (name, value) in &self.headers {
             if name.is_empty() || name.len() > MAX_HEADER_NAME_BYTES || name.contains('\0') {
                 return invalid(format!(
@@ -163,6 +156,17 @@ impl Message {
     }
 }
 
+fn check_size(what: &'static str, bytes: usize, max_bytes: usize) -> Result<(), PublishError> {
+    match bytes > max_bytes {
+        true => Err(PublishError::TooLarge {
+            what,
+            bytes,
+            max_bytes,
+        }),
+        false => Ok(()),
+    }
+}
+
 /// The CloudEvents attributes and `id` carry the message's identity. RabbitMQ routes by `CC` and `BCC`, and closes the
 /// channel if they are strings.
 fn is_reserved_header(name: &str) -> bool {
@@ -177,6 +181,7 @@ fn is_reserved_header(name: &str) -> bool {
 pub(crate) fn check_name(what: &str, name: &str) -> Result<(), String> {
     // PostgreSQL cannot store NUL in text.
     if name.is_empty() || name.len() > MAX_TOPIC_BYTES || name.contains('\0') {
+        let name = String::from_iter(name.chars().take(MAX_QUOTED_CHARS));
         return Err(format!(
             "invalid {what} name {name:?}; it must be 1 to {MAX_TOPIC_BYTES} bytes long, without NUL"
         ));

@@ -8,6 +8,7 @@ use tracing::Instrument as _;
 use super::send_spans::span_of;
 use super::{Delivery, SendError};
 use crate::error::BoxError;
+use crate::risk::Finding;
 
 /// Few enough for a small web service.
 pub(crate) const DEFAULT_CONCURRENT_RUNS: usize = 16;
@@ -57,6 +58,19 @@ pub trait Sink: Send + Sync + 'static {
     fn is_local(&self) -> bool {
         false
     }
+
+    /// Returns the risks of the Kafka topic to which the built-in sink writes a topic's messages.
+    #[doc(hidden)]
+    fn inspect(&self, _topic: &str) -> impl Future<Output = Option<KafkaInspection>> + Send {
+        async { None }
+    }
+}
+
+/// The result of [`Sink::inspect`].
+#[derive(Debug)]
+pub struct KafkaInspection {
+    pub(crate) kafka_topic: String,
+    pub(crate) findings: Result<Vec<Finding>, BoxError>,
 }
 
 /// Creates a [`Sink`] from a closure that delivers one message.
@@ -114,6 +128,7 @@ pub(super) trait DynSink: Send + Sync {
     fn send(self: Arc<Self>, run: Vec<Delivery>) -> BoxFuture<'static, Result<(), SendError>>;
     fn ready<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<(), BoxError>>;
     fn max_concurrent_runs(&self) -> usize;
+    fn inspect<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Option<KafkaInspection>>;
 }
 
 impl<S: Sink> DynSink for S {
@@ -127,5 +142,9 @@ impl<S: Sink> DynSink for S {
 
     fn max_concurrent_runs(&self) -> usize {
         Sink::max_concurrent_runs(self)
+    }
+
+    fn inspect<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Option<KafkaInspection>> {
+        Box::pin(Sink::inspect(self, topic))
     }
 }

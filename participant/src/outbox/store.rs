@@ -28,15 +28,16 @@ pub use synod_participant_core::relay::{
     Failure, Partitions, QueueMember, QueuedMessage, ReadRequest, RelayResults, RowId,
 };
 
+pub use synod_participant_core::risk::INBOX_PREFIX;
+
 pub use super::hints::Hints;
 pub use super::poller::PollerSlot;
+pub use super::sink::KafkaInspection;
+pub use crate::risk::{Acceptance, AcceptanceTable, Acceptances, Finding};
 
 use self::sealed::Sealed;
 use super::{DeadLetterPolicy, Delivery, Message, PublishError};
 use crate::resource::{Connection, DeliveryReporter, Gate, ResourceError, ResourceManager, TaskLease};
-
-/// Starts the consumer name of an inbox's queues. A publisher never writes to them.
-pub const INBOX_PREFIX: &str = "inbox:";
 
 /// The consumer of the confirms and cancels of steps.
 pub const STEPS_CONSUMER: &str = synod_proto::history::STEPS_CONSUMER;
@@ -176,6 +177,9 @@ pub trait OutboxTables: Send + Sync {
 
     /// Returns the gate that the database's relays obey.
     fn gate(&self) -> &Gate;
+
+    /// Returns the database's usages and accepted risks.
+    fn acceptances(&self) -> Arc<dyn AcceptanceTable>;
 
     /// Fails if the database is known to be a copy.
     async fn check_location(&self) -> Result<(), ResourceError>;
@@ -523,6 +527,8 @@ pub enum AdminChange {
     Subscribe(Queue),
     /// Deletes the subscription, but not the queue's rows.
     Unsubscribe(Queue),
+    /// Adds the row of an accepted risk, unless it exists.
+    Accept(Acceptance),
 }
 
 /// An entry of a database's audit log.

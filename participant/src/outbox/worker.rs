@@ -9,16 +9,19 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use synod_participant_core::relay::{self, Operation, QueuedMessage, RelayOptions, RelayResults, RunId};
 use synod_participant_core::step::Phase;
 use synod_proto::text::{redact_urls, truncate_text};
+use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 
 use super::consumer::ReadObserver;
 use super::poller::{Poller, QueueLease};
 use super::send_spans::SendSpans;
-use super::sink::{DynSink, catch_panic};
+use super::sink::{DynSink, KafkaInspection, catch_panic};
 use super::store::{DeliveryRecorder, Queue};
 use super::{Consumer, Delivery, SendError};
 use crate::error::text::error_message;
 use crate::random::random_u64;
+use crate::resource::ResourceError;
+use crate::risk::{self, AcceptanceTable, RiskWatch, Usage};
 
 /// A failing message is logged at this attempt, which the default backoff reaches after a few seconds.
 const LOGGED_ATTEMPT: u32 = 5;
@@ -33,6 +36,8 @@ pub(super) struct QueueWorker {
     timeout: Duration,
     read_observer: Option<ReadObserver>,
     recorder: Arc<DeliveryRecorder>,
+    /// Set once the sink's destination may be used (T36).
+    risk_watch: OnceCell<RiskWatch>,
 }
 
 /// The result of a successful [`Operation`].
@@ -62,6 +67,7 @@ impl QueueWorker {
             .or_default();
         Self {
             recorder: recorder.clone(),
+            risk_watch: OnceCell::new(),
             queue,
             sink: consumer.sink.clone(),
             options: consumer.options.clone(),
@@ -214,6 +220,9 @@ impl QueueWorker {
                 let checked = timeout(self.timeout, self.sink.ready(&self.queue.topic)).await;
                 let checked = checked.map_err(|_| self.timeout_message())?;
                 checked.map_err(|error| redact_urls(&error_message(&*error)))?;
+                let admitting = || self.admit_destination(poller.tables.acceptances());
+                let admitted = self.risk_watch.get_or_try_init(admitting).await;
+                admitted.map_err(|error| redact_urls(&error.to_string()))?;
                 Ok(Completion::SinkReady)
             }
             Operation::Read(request) => {
@@ -231,6 +240,11 @@ impl QueueWorker {
                 Ok(Completion::Written)
             }
         }
+    }
+
+    async fn admit_destination(&self, table: Arc<dyn AcceptanceTable>) -> Result<RiskWatch, ResourceError> {
+        let (sink, queue) = (self.sink.clone(), self.queue.clone());
+        risk::admit(move || assess_destination(table.clone(), sink.clone(), queue.clone())).await
     }
 
     /// Logs each dead letter, and one of the messages that keep failing.
@@ -252,4 +266,24 @@ impl QueueWorker {
             tracing::warn!(consumer, topic, id, reason, "a message keeps failing; retrying");
         }
     }
+}
+
+async fn assess_destination(
+    table: Arc<dyn AcceptanceTable>,
+    sink: Arc<dyn DynSink>,
+    Queue { consumer, topic }: Queue,
+) -> Result<(), ResourceError> {
+    let Some(KafkaInspection {
+        kafka_topic,
+        findings,
+    }) = sink.inspect(&topic).await
+    else {
+        return Ok(());
+    };
+    let usage = Usage::KafkaTopic {
+        kafka_topic,
+        consumer,
+        topic,
+    };
+    risk::assess(&*table, &usage, findings).await
 }

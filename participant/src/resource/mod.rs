@@ -23,6 +23,8 @@ pub use crate::gate::Gate;
 #[doc(hidden)]
 pub use crate::ledger::Ledger;
 #[doc(hidden)]
+pub use crate::risk::RiskMonitor;
+#[doc(hidden)]
 pub use crate::task_lease::TaskLease;
 pub use synod_participant_core::store::{
     BranchContext, FinishResult, InDoubtBranch, PrepareResult, Watermark,
@@ -348,6 +350,12 @@ pub trait ResourceManager: Send + Sync + 'static {
     #[doc(hidden)]
     fn ledger(&self) -> Option<Ledger> {
         None
+    }
+
+    /// Returns the risks that have been found in a built-in store.
+    #[doc(hidden)]
+    fn risk_monitor(&self) -> RiskMonitor {
+        RiskMonitor::default()
     }
 
     /// Connects a built-in store to the deadlock detector.

@@ -41,6 +41,7 @@ use synod_proto::ids::ClusterId;
 
 use crate::resource::ResourceError;
 
+pub use crate::risk::Risk;
 pub use copies::{Identify, Provenance};
 pub use rebind::Rebind;
 

@@ -100,7 +100,8 @@ impl Participant {
     /// Returns [`AttachError::ForeignClusterId`] if the database belongs to a different coordinator. This
     /// cannot be detected before the process has reached a leader; in that case transactional calls are
     /// rejected later and the reason is logged. Returns [`AttachError::Resource`] for a
-    /// [copy](crate::stores::Identify) that still has its original's identity. See [`AttachError`] for other errors.
+    /// [copy](crate::stores::Identify) that still has its original's identity, and for a new database whose server has a
+    /// [risk](crate::stores::Risk) that no operator has accepted. See [`AttachError`] for other errors.
     pub async fn attach<R: ResourceManager>(&self, database: R) -> Result<Attached<R>, AttachError> {
         self.attach_with(database, AttachOptions::default()).await
     }
@@ -113,6 +114,7 @@ impl Participant {
         let manager = Arc::new(database);
         let id = self.session().attach(manager.clone(), options).await?;
         manager.enforce_deadlines();
+        self.session().recorder().set_risks(id, &manager.risk_monitor());
         manager.set_delivery_reporter(self.session().delivery_reporter(id));
         let name = DatabaseName::new(&manager.name());
         let label = match name.is_empty() {

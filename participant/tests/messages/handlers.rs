@@ -81,6 +81,7 @@ async fn g1_messages_are_deduplicated_by_inbox_source_and_id() {
     let mut foreign = delivery("a", "1");
     foreign.source = "another shop".into();
     send(vec![foreign]).await;
+    super::names::declare(&billing.store, "mail").await;
     let mail = Inbox::builder(&billing.store, "mail").handle(TOPIC, faulty_handler);
     mail.open().await.unwrap().send(run()).await.unwrap();
     assert_eq!(billing.effects("a"), "1 2 3 1 1 2");

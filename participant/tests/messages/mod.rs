@@ -8,6 +8,7 @@ mod duplicates;
 mod handlers;
 mod horizon;
 mod intake;
+mod names;
 mod power_loss;
 mod publishing;
 mod relays;

@@ -337,7 +337,9 @@ async fn power_loss_at_every_operation_while_messages_are_parked() {
             intake.accept(batch).await;
         }
         let admin = Admin::inbox(&billing.store);
-        wait_for_counts(&admin, Counts::dead(1).and_pending(2)).await;
+        // If the first batch was parked before the power failed, its redelivery also parks a duplicate of `1`.
+        let is_duplicated = list(&admin).await.iter().any(|message| message.id == "a/1");
+        wait_for_counts(&admin, Counts::dead(1).and_pending(2 + u64::from(is_duplicated))).await;
         billing.repair();
         requeue(&admin, false).await;
         wait_for_counts(&admin, Counts::default()).await;

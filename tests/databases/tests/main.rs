@@ -24,6 +24,7 @@ mod postgres;
 mod proxy;
 mod pruning;
 mod retryable_outages;
+mod risks;
 mod safe_defaults;
 mod savepoints;
 mod schema;

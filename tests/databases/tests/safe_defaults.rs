@@ -251,10 +251,6 @@ async fn mysql_warns_about_unsafe_tables_and_foreign_branches() {
     let url = server.create_database("shop").unwrap();
     let mut admin = MySqlConnection::connect(&url).await.unwrap();
     let open = async || MySqlDatabase::open(&url).await.unwrap();
-    run!(
-        &mut admin,
-        "/*M!110200 SET GLOBAL old_mode = 'LOCK_ALTER_TABLE_COPY' */"
-    );
     assert_eq!(attach_warnings(open()).await, "");
     run!(
         &mut admin,

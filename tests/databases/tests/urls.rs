@@ -121,6 +121,7 @@ async fn d13_branch_that_is_prepared_before_a_switchover_commits_on_the_new_prim
     let old = PrivateServer::postgres().unwrap();
     sql(&old.create_database("shop").unwrap(), "CREATE TABLE orders ()").await;
     let new = old.start_standby().unwrap();
+    crate::risks::accept(&format!("{}/shop", old.url()), "async-standby --initialize").await;
     let store = PostgresDatabase::open(&format!("{},{}/shop", old.url(), new.address()))
         .await
         .unwrap();

@@ -13,6 +13,8 @@ use tempfile::TempDir;
 pub const USER: &str = "synod";
 pub const PASSWORD: &str = "secret";
 
+const CLUSTER_ID: &str = "AAAAAAAAAAAAAAAAAAAAAg";
+
 /// Covers a JVM's start on an overloaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -21,7 +23,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(180);
 const SUPERVISOR: &str =
     r#"trap '' INT TERM; "$@" & read -r _; is_last=$?; kill -9 $!; wait; [ $is_last = 0 ] || rm -rf "$0""#;
 
-/// A single-node cluster, which is killed on drop.
+/// A broker, which is killed on drop. Unless it was [added](Self::add_broker), it is also its cluster's controller.
 #[derive(Debug)]
 pub struct KafkaBroker {
     directory: TempDir,
@@ -67,6 +69,9 @@ impl KafkaBroker {
             ssl.keystore.location={keystore}
             sasl.enabled.mechanisms=SCRAM-SHA-512
             listener.name.sasl_ssl.scram-sha-512.sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;
+            authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
+            allow.everyone.if.no.acl.found=true
+            super.users=User:ANONYMOUS
             log.dirs={data}
             log.cleaner.dedupe.buffer.size=4194304
             offsets.topic.replication.factor=1
@@ -78,16 +83,38 @@ impl KafkaBroker {
         );
         fs::write(&file, settings).unwrap();
         let account = format!("SCRAM-SHA-512=[name={USER},password={PASSWORD}]");
-        let format = [
-            "format",
-            "-t",
-            "AAAAAAAAAAAAAAAAAAAAAg",
-            "-c",
-            &file,
-            "--add-scram",
-            &account,
-        ];
+        let format = ["format", "-t", CLUSTER_ID, "-c", &file, "--add-scram", &account];
         run_java("kafka.tools.StorageTool", &format, "");
+        broker.restart();
+        broker
+    }
+
+    /// Starts a second broker in this one's cluster. It has only the plaintext listener.
+    #[must_use]
+    pub fn add_broker(&self) -> Self {
+        let mut broker = Self {
+            directory: tempfile::tempdir().unwrap(),
+            ports: std::array::from_fn(|_| ReservedPort::take()),
+            supervisor: None,
+        };
+        let (plain, controller) = (broker.address(), self.ports[2].address());
+        let (data, file) = (broker.path("data"), broker.path("server.properties"));
+        let settings = format!(
+            "process.roles=broker
+            node.id=2
+            listeners=PLAINTEXT://{plain}
+            controller.listener.names=CONTROLLER
+            controller.quorum.voters=1@{controller}
+            log.dirs={data}
+            log.cleaner.dedupe.buffer.size=4194304
+            broker.heartbeat.interval.ms=500"
+        );
+        fs::write(&file, settings).unwrap();
+        run_java(
+            "kafka.tools.StorageTool",
+            &["format", "-t", CLUSTER_ID, "-c", &file],
+            "",
+        );
         broker.restart();
         broker
     }

@@ -186,6 +186,22 @@ impl Deployment {
             );
             let url = primary.create_database(service).unwrap();
             Sql::connect(&url).await.unwrap().run(&script).await.unwrap();
+            // A planned switchover loses nothing, even with an asynchronous standby.
+            let mut accept = command("synod");
+            accept
+                .args([
+                    "database",
+                    "accept",
+                    &url.replace("postgres@", &format!("{service}@")),
+                ])
+                .args([
+                    "--risk=async-standby",
+                    "--initialize",
+                    "--author=ada",
+                    "--reason=no failovers",
+                ]);
+            let accepted = synod_processes::process::run(accept).await;
+            assert!(accepted.status.success(), "{accepted:?}");
         }
         primary.require_passwords().unwrap();
         let standby = primary.start_standby().unwrap();

@@ -113,7 +113,7 @@ async fn check_only_dev_accepts(server: &PrivateServer, problems: &[&str]) {
     let page = reqwest::get(outboxes).await.unwrap().text().await.unwrap();
     assert!(page.contains("No queues"), "{page}");
     for problem in problems {
-        let warning = format!("only `synod dev` accepts this server: {problem}");
+        let warning = format!("`synod agent` would reject this server: {problem}");
         assert!(dev.log_output().contains(&warning), "{}", dev.log_output());
     }
     assert_eq!(dev.terminate().await, Some(0));

@@ -26,7 +26,7 @@ pub(crate) struct LocationArgs {
     /// The database role that the service's logins share, if it has several.
     #[arg(long, env = "SYNOD_ROLE", value_name = "NAME")]
     role: Option<String>,
-    /// Whether the server may have settings such as `fsync = off`. Only `synod dev` sets it.
+    /// Whether the server may have settings such as `fsync = off`. Only `synod dev` and the acceptance of that risk set it.
     #[arg(skip)]
     allows_data_loss: bool,
 }

@@ -1,5 +1,6 @@
 //! `synod database`: subcommands for a service's database that need no running service.
 
+mod accept;
 mod location;
 mod owner;
 mod recover;
@@ -33,6 +34,10 @@ pub(super) enum DatabaseSubcommand {
     Rebind(RebindArgs),
     /// Give a copy of a database its own identity, or declare a database that has moved to be the original.
     Identify(IdentifyArgs),
+    /// Accept a risk of the database or of one of its topics, so that it is neither rejected nor raises an alert.
+    ///
+    /// The rejection or the service's log has the complete command. Running services notice within a minute.
+    Accept(accept::AcceptArgs),
     /// Assign a database to another service identity, for example after renaming the service.
     ///
     /// The previous owner's instances stop receiving its outcomes immediately. Contacts only the coordinator.
@@ -101,6 +106,7 @@ pub(super) fn run(subcommand: DatabaseSubcommand) -> Result<ExitKind, CliError> 
         DatabaseSubcommand::Recover(args) => block_on(recover::run(&args)),
         DatabaseSubcommand::Rebind(args) => block_on(rebind(&args)),
         DatabaseSubcommand::Identify(args) => block_on(identify(&args)),
+        DatabaseSubcommand::Accept(args) => block_on(accept::run(args)),
         DatabaseSubcommand::SetOwner(args) => block_on(owner::run(args)),
         DatabaseSubcommand::Schema(args) => schema(&args),
     }

@@ -244,6 +244,7 @@ impl PrivateServer {
     }
 
     /// Starts a new MariaDB server that allows 200 connections. The superuser `root` needs no password, and TLS is off.
+    /// From version 11.2, `old_mode` has `LOCK_ALTER_TABLE_COPY`, as Synod requires.
     ///
     /// # Errors
     ///
@@ -265,7 +266,14 @@ impl PrivateServer {
         install.args(["--no-defaults", &data, log_size, "--force", "--skip-test-db"]);
         environment.install(install.arg("--auth-root-authentication-method=normal"))?;
 
-        Self::start_mysql_compatible(environment, &mariadbd, &[&data, log_size, "--skip-ssl"], &mariadb)
+        let mut options = vec![&data, log_size, "--skip-ssl"];
+        // Earlier versions reject the flag, and do not list it.
+        let mut help = environment.command(&mariadbd);
+        help.args(["--no-defaults", &data, "--help", "--verbose"]);
+        if run(&mut help)?.contains("LOCK_ALTER_TABLE_COPY") {
+            options.push("--old_mode=UTF8_IS_UTF8MB3,LOCK_ALTER_TABLE_COPY");
+        }
+        Self::start_mysql_compatible(environment, &mariadbd, &options, &mariadb)
     }
 
     /// Starts a new MySQL server that allows 200 connections. The superuser `root` needs no password. The binary log

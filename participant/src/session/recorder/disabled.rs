@@ -4,6 +4,7 @@ use synod_proto::database::Database;
 use synod_proto::ids::ResourceId;
 
 use super::{AttemptResult, HookFailure};
+use crate::risk::RiskMonitor;
 
 pub(crate) struct MetricsRecorder;
 
@@ -16,6 +17,8 @@ impl MetricsRecorder {
     }
 
     pub(crate) fn add_database(&self, _: &Database) {}
+
+    pub(crate) fn set_risks(&self, _: ResourceId, _: &RiskMonitor) {}
 
     pub(crate) fn count_attempt(&self, _: AttemptResult) {}
 

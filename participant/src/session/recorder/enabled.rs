@@ -10,6 +10,7 @@ use synod_proto::ids::ResourceId;
 use tokio::time::Instant;
 
 use super::{AttemptResult, HookFailure};
+use crate::risk::RiskMonitor;
 
 /// From a local fsync to the default deadline. The alert `SynodSlowBranches` depends on the bound of 1 s.
 const BUCKETS_SECONDS: [f64; 14] = [
@@ -31,6 +32,8 @@ pub(crate) struct MetricsRecorder {
 pub(crate) struct DatabaseSeries {
     pub(crate) label: String,
     pub(crate) branch_durations: Histogram,
+    /// Unlike the rest, this belongs to one database.
+    pub(crate) risks: RiskMonitor,
 }
 
 /// Adds its lifetime to a histogram when it is dropped.
@@ -58,8 +61,15 @@ impl MetricsRecorder {
         let series = known.unwrap_or_else(|| DatabaseSeries {
             label,
             branch_durations: Histogram::new(BUCKETS_SECONDS),
+            risks: RiskMonitor::default(),
         });
         databases.insert(database.id, series);
+    }
+
+    pub(crate) fn set_risks(&self, resource: ResourceId, risks: &RiskMonitor) {
+        if let Some(series) = self.lock_databases().get_mut(&resource) {
+            series.risks = risks.clone();
+        }
     }
 
     pub(crate) fn count_attempt(&self, result: AttemptResult) {

@@ -48,8 +48,9 @@
 //! read-only.
 //!
 //! **On MySQL, the guarantees hold across crashes and failovers if the promoted replica has everything that the
-//! primary acknowledged.** That requires the following. Attaching the database checks only the first point, and only
-//! if semi-synchronous replication is enabled; it then logs a warning.
+//! primary acknowledged.** That requires the following. Only the first point is checked: attaching a new database fails
+//! until an operator accepts that [risk](crate::stores::Risk). Unless semi-synchronous replication is enabled, the check needs
+//! `REPLICATION SLAVE` or `PROCESS` to see the replicas.
 //! - Semi-synchronous replication at the default wait point, `AFTER_SYNC`, with an `rpl_semi_sync_source_timeout` so
 //!   long that it never falls back to asynchronous replication. While no replica responds, commits wait.
 //! - Replicas that meet the requirements above, have no replication filters, and stay read-only until they have applied
@@ -61,10 +62,11 @@
 //!
 //! **On MariaDB, XA transactions are not crash-safe in combination with replication.** A primary or replica
 //! that is killed under load may stop replicating, or be left with a branch that cannot be finished. With replicas, the
-//! guarantees hold only with `rpl_semi_sync_master_wait_point = AFTER_SYNC` and planned switchovers, so attaching the
-//! database logs a warning. Prefer a local transaction that notifies the other services through the
-//! [outbox](crate::outbox), whose documentation has an example. This is equally reliable, but they apply the change
-//! slightly later. Outcomes wait while the server is read-only, unless the role has `READ ONLY ADMIN`.
+//! guarantees hold only with `rpl_semi_sync_master_wait_point = AFTER_SYNC` and planned switchovers, so attaching a new
+//! database fails until an operator accepts that [risk](crate::stores::Risk). Prefer a local transaction that
+//! notifies the other services through the [outbox](crate::outbox), whose documentation has an example. This is
+//! equally reliable, but they apply the change slightly later. Outcomes wait while the server is read-only, unless the
+//! role has `READ ONLY ADMIN`.
 //!
 //! # Change data capture
 //! **Readers of the binary log see the changes of aborted branches.** Debezium emits a branch's rows when it is
@@ -122,8 +124,9 @@
 //! Attaching the database logs a warning for such tables.
 //!
 //! **On MariaDB 11.2 and later, give `LOCK=SHARED` to every `ALTER TABLE` that copies the table.** Otherwise it can silently
-//! undo branches that commit meanwhile, even if `XA RECOVER` was empty when it began. Attaching logs a warning until the
-//! server's `old_mode` has `LOCK_ALTER_TABLE_COPY`, which makes that lock the default.
+//! undo branches that commit meanwhile, even if `XA RECOVER` was empty when it began. Attaching a new database fails until the
+//! server's `old_mode` has `LOCK_ALTER_TABLE_COPY`, which makes that lock the default, or an operator accepts the
+//! [risk](crate::stores::Risk).
 //!
 //! Synod leaves the XA transactions of other transaction managers alone, and warns about those that are older
 //! than a minute.
@@ -201,6 +204,7 @@ mod preflight;
 mod privileges;
 mod process_list;
 mod publish;
+mod risks;
 mod row_locks;
 mod schema;
 #[cfg(feature = "agent")]
@@ -218,12 +222,14 @@ use std::time::Duration;
 use sqlx::mysql::MySqlDatabaseError;
 use sqlx::{MySqlConnection, MySqlPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
+use tokio::sync::OnceCell;
 
 use crate::resource::{
     Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, Gate, InDoubtBranch,
-    Ledger, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, SnapshotPoint, TaskLease,
-    WaitMonitor, Watermark,
+    Ledger, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, RiskMonitor, SnapshotPoint,
+    TaskLease, WaitMonitor, Watermark,
 };
+use crate::risk::RiskWatch;
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, BranchName, SqlStore, SystemDatabase as _};
 use crate::stores::{Identify, Rebind};
@@ -270,6 +276,11 @@ struct MySqlInner {
     lock_poller: sql::LockPoller,
     lock_owners: lock_waits::KnownOwners,
     blockers: blockers::BlockerCache,
+    /// Set once the database has been attached.
+    risk_watch: OnceCell<RiskWatch>,
+    /// Set once an SDK's handlers may run on MariaDB.
+    #[cfg(feature = "agent")]
+    handler_risk_watch: OnceCell<RiskWatch>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -498,6 +509,10 @@ impl ResourceManager for MySqlDatabase {
 
     fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
         self.inner.sql_store.recorder().set_reporter(reporter);
+    }
+
+    fn risk_monitor(&self) -> RiskMonitor {
+        self.inner.sql_store.risks.clone()
     }
 
     fn gate(&self) -> Gate {

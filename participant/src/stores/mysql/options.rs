@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use sqlx::{MySqlConnection, MySqlPool};
+use tokio::sync::OnceCell;
 
 use super::blockers::BlockerCache;
 use super::driver::DRIVER;
@@ -12,9 +13,7 @@ use super::lock_waits::KnownOwners;
 use super::schema::MIGRATIONS;
 use super::server::{self, Usage};
 use super::transaction_sql::{TransactionSql, restore_sql};
-use super::{
-    Isolation, MySqlDatabase, MySqlInner, message_sql, messages, process_list, termination, transaction,
-};
+use super::{Isolation, MySqlDatabase, MySqlInner, message_sql, process_list, termination, transaction};
 use super::{preflight, privileges};
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, Migrations, OpenMode, SqlStore};
@@ -231,11 +230,13 @@ impl MySqlOptions {
             }
             connection.recycle();
         }
+        let name = self.name.unwrap_or(schema);
+        let risks = self.data_loss.risk_monitor(&name);
         Ok(MySqlDatabase {
             inner: Arc::new(MySqlInner {
                 connector: connector.clone(),
                 foreign: sql::ForeignBranches::default(),
-                name: self.name.unwrap_or(schema),
+                name,
                 transaction_sql: TransactionSql {
                     flavor,
                     has_foreign_key_setting: report.has_foreign_key_setting,
@@ -247,10 +248,10 @@ impl MySqlOptions {
                     connections,
                     messaging_connections,
                     tables,
-                    &messages::DIALECT,
                     identity,
                     server::recheck(flavor, usage, self.data_loss),
                     None,
+                    risks,
                 )
                 .share_tasks(self.mode),
                 branches: Mutex::default(),
@@ -258,6 +259,9 @@ impl MySqlOptions {
                 lock_poller: sql::LockPoller::default(),
                 lock_owners: KnownOwners::default(),
                 blockers: BlockerCache::default(),
+                risk_watch: OnceCell::new(),
+                #[cfg(feature = "agent")]
+                handler_risk_watch: OnceCell::new(),
                 flavor,
                 usage,
                 data_loss: self.data_loss,

@@ -10,9 +10,10 @@ use sqlx::MySqlConnection;
 use super::flavor::Flavor;
 use super::messages::DIALECT;
 use super::server::{self, ServerReport, Usage};
-use super::{MySqlInner, error_number, phase_two, quoted, row_locks, schema};
+use super::{MySqlInner, error_number, phase_two, quoted, risks, row_locks, schema};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
+use crate::risk;
 use crate::stores::sql::{
     ConnectionPool, DataLossPolicy, Migrations, OpenMode, PooledConnection, ServerAccess, SqlConnection,
     SqlValue, SystemTables, with_timeout,
@@ -77,7 +78,6 @@ pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceEr
         return Ok(());
     }
     report.log();
-    with_timeout(warn_about_online_alter(&mut connection)).await?;
     // A handler may have changed the connection's default database.
     let schema = inner.sql_store.tables.quoted_schema();
     with_timeout(connection.run_script(format!("USE {schema}"))).await?;
@@ -94,7 +94,14 @@ pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceEr
             "skipping the check of the tables' engines, which may be blocked by a schema change; use only InnoDB tables"
         ),
     }
-    inner.check_lock_views().await
+    inner.check_lock_views().await?;
+    let inspect = match inner.flavor {
+        Flavor::MySql => risks::inspect_mysql,
+        Flavor::MariaDb => risks::inspect_mariadb,
+    };
+    let usage = |is_bound| risk::Usage::Transactions { is_bound };
+    let admitting = || inner.sql_store.admit_usage(usage, inspect);
+    inner.risk_watch.get_or_try_init(admitting).await.map(drop)
 }
 
 /// Checks the server, and fails if the connection is silent.
@@ -127,21 +134,6 @@ async fn check_privileges(
         ))),
         tried => Ok(tried.map(drop)?),
     }
-}
-
-/// Since MariaDB 11.2, a copying `ALTER TABLE` allows concurrent writes, and misses those of a detached branch (E11). No
-/// lock prevents this: a branch loses its metadata locks when it detaches, and another connection's end with its process.
-async fn warn_about_online_alter(connection: &mut dyn SqlConnection) -> Result<(), sqlx::Error> {
-    let is_online =
-        "SELECT FALSE /*M!110200 OR NOT FIND_IN_SET('LOCK_ALTER_TABLE_COPY', @@GLOBAL.old_mode) */";
-    if connection.run_script(is_online.to_owned()).await?.value() == Some(&SqlValue::Integer(1)) {
-        tracing::warn!(
-            "on this version of MariaDB, an `ALTER TABLE` that copies the table can silently undo committed branches; \
-             give every such statement `LOCK=SHARED`, or make that the default by adding `LOCK_ALTER_TABLE_COPY` to the \
-             server's `old_mode`"
-        );
-    }
-    Ok(())
 }
 
 async fn check_tables(connection: &mut dyn SqlConnection, flavor: Flavor) -> Result<(), ResourceError> {

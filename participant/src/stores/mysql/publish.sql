@@ -6,7 +6,7 @@ CREATE PROCEDURE IF NOT EXISTS synod_publish(
     new_key LONGBLOB,
     new_headers LONGTEXT CHARACTER SET utf8mb4,
     due DATETIME(3)
-) MODIFIES SQL DATA SQL SECURITY INVOKER COMMENT 'Synod procedure version 1, checksum <checksum>'
+) MODIFIES SQL DATA SQL SECURITY INVOKER COMMENT 'Synod procedure version 2, checksum <checksum>'
 BEGIN
     DECLARE header_names, header_values, header_name, header_value, problem LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
     DECLARE stored_headers LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin DEFAULT '';
@@ -21,9 +21,22 @@ BEGIN
     DECLARE CONTINUE HANDLER FOR NOT FOUND SET is_done = TRUE;
 
     SET new_key = coalesce(new_key, ''), new_headers = coalesce(new_headers, '{}');
-    IF JSON_VALID(new_headers) THEN
-        SET header_names = JSON_KEYS(new_headers), header_values = coalesce(JSON_EXTRACT(new_headers, '$.*'), '[]');
+    -- The limits come first, because reading the headers takes quadratic time. No escaping makes 8 KiB of them exceed 1 MiB.
+    SET message = LEFT(CASE
+        WHEN coalesce(LENGTH(topic_bytes), 0) NOT BETWEEN 1 AND 249 OR LOCATE(x'00', topic_bytes) > 0
+            THEN CONCAT('invalid topic name ', coalesce(JSON_QUOTE(LEFT(new_topic, 512)), 'null'), '; it must be 1 to 249 bytes long, without NUL')
+        WHEN LENGTH(new_key) > 512 THEN CONCAT('the message''s key: ', LENGTH(new_key), ' bytes, but the limit is 512')
+        WHEN LENGTH(new_body) > 524288 THEN CONCAT('the message''s body: ', LENGTH(new_body), ' bytes, but the limit is 524288')
+        WHEN new_body IS NULL THEN 'the message''s body is null; pass an empty one instead'
+        WHEN LENGTH(new_headers) > 1048576 THEN CONCAT('the message''s headers: ', LENGTH(new_headers), ' bytes, but the limit is 8192')
+        WHEN IF(JSON_VALID(new_headers), JSON_TYPE(new_headers) <> 'OBJECT', TRUE) THEN 'the headers must be a JSON object of strings'
+        WHEN JSON_LENGTH(new_headers) > 64 THEN 'a message can have at most 64 headers'
+    END, 128);
+    IF message IS NOT NULL THEN
+        SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = message;
     END IF;
+
+    SET header_names = JSON_KEYS(new_headers), header_values = coalesce(JSON_EXTRACT(new_headers, '$.*'), '[]');
     IF NOT JSON_LENGTH(header_names) <=> JSON_LENGTH(header_values) OR header_names IS NULL THEN
         SET problem = 'the headers must be a JSON object of strings';
     END IF;
@@ -46,13 +59,7 @@ BEGIN
         END);
     END WHILE;
     SET message = LEFT(CASE
-        WHEN coalesce(LENGTH(topic_bytes), 0) NOT BETWEEN 1 AND 249 OR LOCATE(x'00', topic_bytes) > 0
-            THEN CONCAT('invalid topic name ', coalesce(JSON_QUOTE(new_topic), 'null'), '; it must be 1 to 249 bytes long, without NUL')
-        WHEN LENGTH(new_key) > 512 THEN CONCAT('the message''s key: ', LENGTH(new_key), ' bytes, but the limit is 512')
-        WHEN LENGTH(new_body) > 524288 THEN CONCAT('the message''s body: ', LENGTH(new_body), ' bytes, but the limit is 524288')
         WHEN header_bytes > 8192 THEN CONCAT('the message''s headers: ', header_bytes, ' bytes, but the limit is 8192')
-        WHEN new_body IS NULL THEN 'the message''s body is null; pass an empty one instead'
-        WHEN header_count > 64 THEN 'a message can have at most 64 headers'
         WHEN problem IS NOT NULL THEN CONVERT(problem USING utf8mb4)
         WHEN stored_headers IS NULL THEN 'the headers must be a JSON object of strings'
         WHEN due >= '9999-01-01' THEN 'the due time is after the year 9998'

@@ -2,7 +2,7 @@
 -- array has `topic` and `body`, which is in base64, and may have `key`, `headers` and `deliver_at`, which is in UTC.
 -- This is one statement; the command-line client needs another DELIMITER for it.
 CREATE PROCEDURE IF NOT EXISTS synod_publish_many(messages LONGTEXT CHARACTER SET utf8mb4)
-MODIFIES SQL DATA SQL SECURITY INVOKER COMMENT 'Synod procedure version 1, checksum <checksum>'
+MODIFIES SQL DATA SQL SECURITY INVOKER COMMENT 'Synod procedure version 2, checksum <checksum>'
 BEGIN
     DECLARE next_topic, next_key, next_headers, next_due LONGTEXT CHARACTER SET utf8mb4;
     DECLARE next_body LONGBLOB;
@@ -24,11 +24,31 @@ BEGIN
             headers JSON PATH '$.headers',
             deliver_at LONGTEXT CHARACTER SET utf8mb4 PATH '$.deliver_at' ERROR ON ERROR
         )) AS given;
+    DECLARE oversized CURSOR FOR
+        SELECT topic, FROM_BASE64(body), message_key, headers
+        FROM JSON_TABLE(messages, '$[*]' COLUMNS (
+            topic LONGTEXT CHARACTER SET utf8mb4 PATH '$.topic',
+            body LONGTEXT CHARACTER SET utf8mb4 PATH '$.body',
+            message_key LONGTEXT CHARACTER SET utf8mb4 PATH '$.key',
+            headers JSON PATH '$.headers'
+        )) AS given
+        WHERE LENGTH(topic) > 249 OR LENGTH(message_key) > 512 OR (LENGTH(body) > 524288 AND LENGTH(FROM_BASE64(body)) > 524288)
+            OR JSON_LENGTH(headers) > 64 OR LENGTH(headers) > 1048576
+        LIMIT 1;
     DECLARE CONTINUE HANDLER FOR NOT FOUND SET is_done = TRUE;
 
     IF IF(JSON_VALID(messages), JSON_TYPE(messages) <> 'ARRAY', TRUE) THEN
         SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'the messages must be a JSON array of objects';
     END IF;
+    -- A message that exceeds a limit fails before the others lock or write anything. The call raises its error.
+    OPEN oversized;
+    FETCH oversized INTO next_topic, next_body, next_key, next_headers;
+    CLOSE oversized;
+    IF NOT is_done THEN
+        CALL synod_publish(next_topic, next_body, next_key, nullif(next_headers, 'null'), NULL);
+    END IF;
+
+    SET is_done = FALSE;
     SAVEPOINT synod$many;
     BEGIN
         -- After an error, the caller may still commit. The savepoint is missing under autocommit, and after a deadlock.

@@ -5,10 +5,11 @@ use crate::stores::sql::{
     Migrations, Migrator, SchemaVersion, SqlConnection, SqlValue, SystemTables, with_checksum,
 };
 
-pub(super) const MIGRATIONS: [&str; 3] = [
+pub(super) const MIGRATIONS: [&str; 4] = [
     include_str!("migrations/0001_initial.sql"),
     include_str!("migrations/0002_leases.sql"),
     include_str!("migrations/0003_held_messages.sql"),
+    include_str!("migrations/0004_acceptances.sql"),
 ];
 
 /// The procedures that applications call, each with the statement that creates it. No migration does, because
@@ -100,8 +101,8 @@ pub(super) async fn require_usable(
     Ok(())
 }
 
-/// Returns whether the procedure exists. Fails if it is neither this build's nor a newer one: replacing it here would
-/// revoke its grants, and make concurrent calls fail.
+/// Returns whether the procedure exists. Fails if it is not that of any release. An earlier one still works, and is left to an
+/// administrator: replacing it here would revoke its grants, and make concurrent calls fail.
 async fn check_procedure(
     connection: &mut dyn SqlConnection,
     tables: &SystemTables,
@@ -118,19 +119,21 @@ async fn check_procedure(
     };
     let definition = with_checksum(source);
     let expected = ProcedureComment::parse(&definition).expect("the procedure has a comment");
+    let remedy = format!(
+        "run `DROP PROCEDURE {}.{name}`, create it as `synod database schema` prints it, and grant EXECUTE on it again",
+        tables.quoted_schema()
+    );
     let problem = match ProcedureComment::parse(comment.text()) {
         Some(found) if found == expected || found.version > expected.version => return Ok(true),
-        Some(found) if found.version == expected.version => {
-            format!(
-                "has the checksum {}, but this build expects {}",
-                found.checksum, expected.checksum
-            )
+        Some(found) if found.version < expected.version => {
+            tracing::warn!("the procedure `{name}` is that of an earlier release; {remedy}");
+            return Ok(true);
         }
-        _ => "is outdated".to_owned(),
+        Some(found) => format!(
+            "has the checksum {}, but this build expects {}",
+            found.checksum, expected.checksum
+        ),
+        None => "is outdated".to_owned(),
     };
-    Err(Invalid(format!(
-        "the procedure `{name}` {problem}; run `DROP PROCEDURE {}.{name}`, create it as `synod database schema` prints \
-         it, and grant EXECUTE on it again",
-        tables.quoted_schema()
-    )))
+    Err(Invalid(format!("the procedure `{name}` {problem}; {remedy}")))
 }

@@ -7,6 +7,7 @@ use super::flavor::Flavor;
 use super::message_sql::MySqlMessageSql;
 use super::messages::DIALECT;
 use super::phase_two::{PreparedBranch, UNKNOWN_XID};
+use super::risks::inspect_mariadb_replicas;
 use super::transaction_sql::{
     LOGIN_FINGERPRINT, TransactionSql, handler_xid, record_handler, server_fingerprint,
 };
@@ -14,6 +15,7 @@ use super::{MySqlDatabase, error_number, termination, xid};
 use crate::inbox::Delivery;
 use crate::inbox::store::digest;
 use crate::resource::{BranchContext, ResourceError};
+use crate::risk::Usage;
 use crate::stores::sql::scripts::{
     AppliedMessages, BarrierSql, HealthCheck, MessageIdentity, Record, ScriptStore, Scripts, oldest_time,
 };
@@ -170,6 +172,15 @@ impl ScriptStore for MySqlDatabase {
 
     fn has_compound_statements(&self) -> bool {
         self.inner.flavor == Flavor::MariaDb
+    }
+
+    async fn admit_handlers(&self) -> Result<(), ResourceError> {
+        if self.inner.flavor == Flavor::MariaDb {
+            let usage = |is_bound| Usage::XaHandlers { is_bound };
+            let admitting = || self.inner.sql_store.admit_usage(usage, inspect_mariadb_replicas);
+            self.inner.handler_risk_watch.get_or_try_init(admitting).await?;
+        }
+        Ok(())
     }
 
     fn health_check(&self) -> Box<dyn HealthCheck> {

@@ -54,7 +54,6 @@ pub(super) struct ServerReport {
     /// The value of the expression that was given to [`check`].
     value: u64,
     rolls_back_on_timeout: bool,
-    replication_warning: Option<&'static str>,
 }
 
 impl ServerReport {
@@ -64,9 +63,6 @@ impl ServerReport {
                 "`innodb_rollback_on_timeout` is off: a branch that ignores a lock timeout commits without \
                  the failed statement; enable it in the server's configuration to reject such branches"
             );
-        }
-        if let Some(warning) = self.replication_warning {
-            tracing::warn!("{warning} (see the documentation of `synod::stores::mysql`)");
         }
     }
 }
@@ -152,10 +148,10 @@ pub(super) async fn check(
     let may_have_setting = flavor == Flavor::MySql && is_9_6_or_later.integer() == 1;
     let has_foreign_key_setting =
         may_have_setting && usage.runs_work() && check_foreign_keys(connection).await?;
-    let replication_warning = match flavor {
+    match flavor {
         Flavor::MySql => check_mysql_replication(connection, usage).await?,
         Flavor::MariaDb => check_mariadb_replication(connection, usage).await?,
-    };
+    }
     let access = match is_read_only.integer() {
         1 if usage.is_two_phase() && flavor.finishes_while_read_only() => {
             return Err(ResourceError::Unavailable(READ_ONLY_MESSAGE.into()));
@@ -169,7 +165,6 @@ pub(super) async fn check(
         has_foreign_key_setting,
         value: value.integer(),
         rolls_back_on_timeout: rolls_back.integer() != 0,
-        replication_warning,
     })
 }
 
@@ -178,11 +173,10 @@ pub(super) async fn reject_replica(connection: &mut MySqlConnection) -> Result<(
     let version = sqlx::raw_sql("SELECT VERSION() AS version LIMIT 1")
         .fetch_one(&mut *connection)
         .await?;
-    let _warning = match Flavor::of(text(&version, "version")?)? {
-        Flavor::MySql => check_mysql_replication(connection, Usage::Messages).await?,
-        Flavor::MariaDb => check_mariadb_replication(connection, Usage::Messages).await?,
-    };
-    Ok(())
+    match Flavor::of(text(&version, "version")?)? {
+        Flavor::MySql => check_mysql_replication(connection, Usage::Messages).await,
+        Flavor::MariaDb => check_mariadb_replication(connection, Usage::Messages).await,
+    }
 }
 
 pub(super) const READ_ONLY_MESSAGE: &str =
@@ -206,12 +200,11 @@ async fn check_foreign_keys(connection: &mut MySqlConnection) -> Result<bool, Re
     Ok(true)
 }
 
-/// Returns a warning if the server has replicas.
 async fn check_mariadb_replication(
     connection: &mut MySqlConnection,
     usage: Usage,
-) -> Result<Option<&'static str>, ResourceError> {
-    let text = "SHOW GLOBAL STATUS WHERE Variable_name IN ('Slaves_running', 'Slaves_connected', 'wsrep_cluster_size')";
+) -> Result<(), ResourceError> {
+    let text = "SHOW GLOBAL STATUS WHERE Variable_name IN ('Slaves_running', 'wsrep_cluster_size')";
     let status = connection.run_script(text.to_owned()).await?;
     let is_positive = |wanted: &str| {
         let mut rows = status.rows.iter();
@@ -221,14 +214,11 @@ async fn check_mariadb_replication(
     require(
         !usage.is_two_phase() || !is_positive("wsrep_cluster_size"),
         "this server is part of a Galera cluster, which does not support XA transactions; use the outbox",
-    )?;
-    Ok(is_positive("slaves_connected").then_some(
-        "this MariaDB server has replicas, and XA transactions are not crash-safe with replication; prefer the outbox",
-    ))
+    )
 }
 
 /// Error code for "you need the privilege for this operation".
-const NEEDS_PRIVILEGE: u16 = 1227;
+pub(super) const NEEDS_PRIVILEGE: u16 = 1227;
 
 /// Returns the error for a role that lacks one of the global privileges that MySQL requires.
 pub(super) fn missing_privilege(purpose: &str) -> ResourceError {
@@ -237,21 +227,17 @@ pub(super) fn missing_privilege(purpose: &str) -> ResourceError {
     ))
 }
 
-/// A shorter wait for a replica can run out during an ordinary outage, after which replication is asynchronous.
-const MIN_SEMI_SYNC_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000;
-
-/// Returns a warning if semi-synchronous replication is enabled, but can lose data.
 async fn check_mysql_replication(
     connection: &mut MySqlConnection,
     usage: Usage,
-) -> Result<Option<&'static str>, ResourceError> {
+) -> Result<(), ResourceError> {
     let channels = match sqlx::raw_sql("SHOW REPLICA STATUS")
         .fetch_all(&mut *connection)
         .await
     {
         Err(error) if error_number(&error) == Some(NEEDS_PRIVILEGE) => match usage {
             // An outbox relies on `read_only` alone, so that it needs no global privilege.
-            Usage::Administration | Usage::Messages => return Ok(None),
+            Usage::Administration | Usage::Messages => return Ok(()),
             _ => {
                 return Err(missing_privilege(
                     "read the server's replication status and binary log filters",
@@ -268,12 +254,11 @@ async fn check_mysql_replication(
         )?;
     }
     if usage != Usage::Branches {
-        return Ok(None);
+        return Ok(());
     }
 
     let settings = "SHOW SESSION VARIABLES WHERE Variable_name IN ('group_replication_group_name', \
-                    'xa_detach_on_prepare', 'log_bin', 'log_replica_updates', \
-                    'rpl_semi_sync_source_enabled', 'rpl_semi_sync_source_timeout', 'rpl_semi_sync_source_wait_point')";
+                    'xa_detach_on_prepare', 'log_bin', 'log_replica_updates')";
     let settings = connection.run_script(settings.to_owned()).await?;
     let settings: Vec<[_; 2]> = settings.into_arrays().collect();
     let setting = |wanted: &str| {
@@ -291,7 +276,7 @@ async fn check_mysql_replication(
          `SET PERSIST xa_detach_on_prepare = ON`",
     )?;
     if setting("log_bin") == "OFF" {
-        return Ok(None);
+        return Ok(());
     }
 
     // Every restart, even a clean one, rolls back the prepared branches that are missing from the binary log.
@@ -315,17 +300,7 @@ async fn check_mysql_replication(
             )));
         }
     }
-    let timeout_ms: u64 = setting("rpl_semi_sync_source_timeout")
-        .parse()
-        .unwrap_or_default();
-    let is_lossless =
-        timeout_ms >= MIN_SEMI_SYNC_TIMEOUT_MS && setting("rpl_semi_sync_source_wait_point") == "AFTER_SYNC";
-    Ok(
-        (setting("rpl_semi_sync_source_enabled") == "ON" && !is_lossless).then_some(
-            "a failover can lose prepared branches despite semi-synchronous replication; set \
-         `rpl_semi_sync_source_timeout = 4294967295` and `rpl_semi_sync_source_wait_point = AFTER_SYNC`",
-        ),
-    )
+    Ok(())
 }
 
 fn text<'row>(row: &'row MySqlRow, column: &str) -> Result<&'row str, sqlx::Error> {

@@ -156,7 +156,8 @@
 //! - A branch occupies a connection until it is prepared, even while it waits for other databases or
 //!   services. See [Connection limits](crate::stores#connection-limits).
 //! - Failover to a lagging standby loses the most recently prepared branches. Use synchronous replication
-//!   (`synchronous_standby_names`). A lost branch of a committed transaction is reported as a heuristic hazard.
+//!   (`synchronous_standby_names`); if the server has only other standbys, attaching a new database fails until an operator
+//!   accepts that [risk](crate::stores::Risk). A lost branch of a committed transaction is reported as a heuristic hazard.
 //! - With synchronous standbys, the role needs `pg_read_all_stats`. The library raises `synchronous_commit` to `on`, and
 //!   votes or acknowledges only after it has seen that they have the write.
 //!
@@ -182,6 +183,7 @@ mod phase_one;
 mod phase_two;
 mod preflight;
 mod publish;
+mod risks;
 mod role;
 mod schema;
 #[cfg(feature = "agent")]
@@ -199,12 +201,14 @@ use std::time::Duration;
 
 use sqlx::{PgConnection, PgPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
+use tokio::sync::OnceCell;
 
 use crate::resource::{
     Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, Gate, InDoubtBranch,
-    Ledger, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, SnapshotPoint, TaskLease,
-    WaitMonitor, Watermark,
+    Ledger, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, RiskMonitor, SnapshotPoint,
+    TaskLease, WaitMonitor, Watermark,
 };
+use crate::risk::RiskWatch;
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, SqlStore, SystemDatabase as _};
 use crate::stores::{Identify, Rebind};
@@ -242,6 +246,8 @@ struct PostgresInner {
     foreign: sql::ForeignBranches,
     standbys: Arc<standbys::Standbys>,
     lock_poller: sql::LockPoller,
+    /// Set once the database has been attached.
+    risk_watch: OnceCell<RiskWatch>,
     sql_store: Arc<SqlStore<PgConnection>>,
     /// This process's branches, plus other processes' prepared branches as listed by the database.
     branches: Mutex<BTreeMap<BranchId, PgBranchPhase>>,
@@ -433,6 +439,10 @@ impl ResourceManager for PostgresDatabase {
 
     fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
         self.inner.sql_store.recorder().set_reporter(reporter);
+    }
+
+    fn risk_monitor(&self) -> RiskMonitor {
+        self.inner.sql_store.risks.clone()
     }
 
     fn gate(&self) -> Gate {

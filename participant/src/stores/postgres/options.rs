@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use sqlx::{PgConnection, PgPool};
+use tokio::sync::OnceCell;
 
 use super::driver::DRIVER;
 use super::schema::MIGRATIONS;
 use super::standbys::Standbys;
 use super::transaction_sql::{self, SettingScope, TransactionSql};
 use super::{
-    Isolation, PostgresDatabase, PostgresInner, message_sql, messages, preflight, role, termination,
-    transaction,
+    Isolation, PostgresDatabase, PostgresInner, message_sql, preflight, role, termination, transaction,
 };
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, Migrations, OpenMode, SqlConnection as _, SqlStore};
@@ -98,7 +98,7 @@ impl PostgresOptions {
         self.max_connections(limits.working)
     }
 
-    /// Makes opening warn about `fsync = off` instead of failing. Only for `synod dev`.
+    /// Turns the rejections of `fsync = off` and of other risks into warnings. Only for `synod dev`.
     #[cfg(feature = "agent")]
     #[doc(hidden)]
     #[must_use]
@@ -264,6 +264,8 @@ impl PostgresOptions {
             self.acquire_timeout,
         );
         let standbys = Arc::new(Standbys::default());
+        let recheck = preflight::recheck(&self, &tables, standbys.clone());
+        let risks = self.data_loss.risk_monitor(&name);
         Ok(PostgresDatabase {
             inner: Arc::new(PostgresInner {
                 connector: connector(),
@@ -281,13 +283,14 @@ impl PostgresOptions {
                     connections,
                     messaging_connections,
                     tables,
-                    &messages::DIALECT,
                     identity,
-                    preflight::recheck(&self, standbys.clone()),
+                    recheck,
                     Some(standbys.clone()),
+                    risks,
                 )
                 .share_tasks(self.mode),
                 standbys,
+                risk_watch: OnceCell::new(),
                 foreign: sql::ForeignBranches::default(),
                 branches: Mutex::default(),
                 options: self,

@@ -6,15 +6,17 @@ use std::sync::Arc;
 use sqlx::PgConnection;
 
 use super::messages::DIALECT;
+use super::risks::{self, FsyncCheck};
 use super::role::{self, SHARE_A_ROLE};
 use super::standbys::{self, HAS_STANDBYS, Standbys};
 use super::transaction_sql::IS_SERVER_READ_ONLY;
 use super::{PostgresInner, PostgresOptions, catalog_privileges, schema, sequences};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
+use crate::risk::Usage;
 use crate::stores::sql::{
-    BranchName, CheckSettings, ConnectionPool, DataLossPolicy, OpenMode, ServerAccess, SqlConnection,
-    SqlValue, SystemTables, with_timeout,
+    BranchName, CheckSettings, ConnectionPool, OpenMode, ServerAccess, SqlConnection, SqlValue, SystemTables,
+    with_timeout,
 };
 
 /// Migration tools take unknown tables in the application's schema for drift, and offer to drop them.
@@ -37,7 +39,7 @@ pub(super) async fn open(
     let acquired = connections.acquire().await;
     let mut connection = acquired.map_err(|error| catalog_privileges::explain_setup_error(error, grantee))?;
     catalog_privileges::check(&mut connection, options).await?;
-    check_server(&mut connection, None, options.data_loss, "0").await?;
+    let status = check_server(&mut connection, None, "0").await?;
     check_pooler(connections, &mut connection).await?;
     if let Some(role) = &options.role {
         role::assume(&mut connection, role).await?;
@@ -54,6 +56,11 @@ pub(super) async fn open(
         standbys::check_privilege(&mut connection).await?;
     }
     let tables = tables(&mut connection, options).await?;
+    if !status.is_synced {
+        FsyncCheck::new(&tables, options.data_loss)
+            .on_disabled(&mut connection)
+            .await?;
+    }
     schema::open(&mut connection, &tables, &options.migrations(), options.mode).await?;
     sequences::raise(&mut connection, &tables, options.mode).await?;
     let identity = tables.identity(&mut connection).await?;
@@ -65,14 +72,7 @@ pub(super) async fn open(
 pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), ResourceError> {
     let mut connection = inner.sql_store.connections.acquire_reserved().await?;
     with_timeout(async {
-        let data_loss = inner.options.data_loss.for_recheck();
-        check_server(
-            &mut connection,
-            Some(inner.options.max_connections),
-            data_loss,
-            "0",
-        )
-        .await?;
+        check_server(&mut connection, Some(inner.options.max_connections), "0").await?;
         check_role(&mut connection, &inner.sql_store.identity()).await?;
         match inner.options.mode {
             OpenMode::Service => warn_about_objects(&mut connection).await,
@@ -81,18 +81,31 @@ pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), Resourc
     })
     .await?;
     connection.recycle();
-    inner.check_lock_views().await
+    inner.check_lock_views().await?;
+    if inner.options.mode == OpenMode::Service {
+        let usage = |is_bound| Usage::Transactions { is_bound };
+        let admitting = || inner.sql_store.admit_usage(usage, risks::inspect);
+        inner.risk_watch.get_or_try_init(admitting).await?;
+    }
+    Ok(())
 }
 
 /// Returns the checks that are repeated while the service runs.
-pub(super) fn recheck(options: &PostgresOptions, standbys: Arc<Standbys>) -> CheckSettings<PgConnection> {
+pub(super) fn recheck(
+    options: &PostgresOptions,
+    tables: &SystemTables,
+    standbys: Arc<Standbys>,
+) -> CheckSettings<PgConnection> {
     let max_branches = options.max_connections;
-    let data_loss = options.data_loss.for_recheck();
+    let fsync = Arc::new(FsyncCheck::new(tables, options.data_loss.for_recheck()));
     Box::new(move |connection, is_attached, expression| {
-        let standbys = standbys.clone();
+        let (standbys, fsync) = (standbys.clone(), fsync.clone());
         Box::pin(async move {
             let max_branches = is_attached.then_some(max_branches);
-            let status = check_server(connection, max_branches, data_loss, expression).await?;
+            let status = check_server(connection, max_branches, expression).await?;
+            if !status.is_synced {
+                fsync.on_disabled(connection).await?;
+            }
             if status.has_standbys {
                 standbys.on_configured();
             }
@@ -104,6 +117,8 @@ pub(super) fn recheck(options: &PostgresOptions, standbys: Arc<Standbys>) -> Che
 /// The properties of a suitable server.
 struct PrimaryStatus {
     access: ServerAccess,
+    /// Whether `fsync` is on.
+    is_synced: bool,
     has_standbys: bool,
     /// The value of the integer expression that was given to [`check_server`].
     value: u64,
@@ -113,7 +128,6 @@ struct PrimaryStatus {
 async fn check_server(
     connection: &mut dyn SqlConnection,
     max_branches: Option<u32>,
-    data_loss: DataLossPolicy,
     expression: &str,
 ) -> Result<PrimaryStatus, ResourceError> {
     let text = "SELECT current_setting('server_version_num')::bigint, current_setting('max_prepared_transactions')::bigint, \
@@ -152,12 +166,6 @@ async fn check_server(
     if is_standby.integer() == 1 {
         return Err(Invalid("this server is a standby; connect to the primary".into()));
     }
-    if is_synced.integer() == 0 && data_loss != DataLossPolicy::Ignore {
-        let remedy = advise(connection, "fsync", "on").await?;
-        let problem =
-            format!("`fsync` is off, so a crash could lose prepared branches and messages; {remedy}");
-        data_loss.check(false, &problem)?;
-    }
     if encoding.text() != "UTF8" {
         let encoding = encoding.text();
         return Err(Invalid(format!(
@@ -182,13 +190,18 @@ async fn check_server(
     };
     Ok(PrimaryStatus {
         access,
+        is_synced: is_synced.integer() == 1,
         has_standbys: has_standbys.integer() == 1,
         value: value.integer(),
     })
 }
 
 /// Says how to change a setting. `ALTER SYSTEM` succeeds, but has no effect, for one that is on the server's command line.
-async fn advise(connection: &mut dyn SqlConnection, name: &str, value: &str) -> Result<String, sqlx::Error> {
+pub(super) async fn advise(
+    connection: &mut dyn SqlConnection,
+    name: &str,
+    value: &str,
+) -> Result<String, sqlx::Error> {
     let select = format!("SELECT source, context FROM pg_settings WHERE name = '{name}'");
     let found = connection.run_script(select).await?.into_arrays().next();
     let [source, context] = found.map(|row| row.map(SqlValue::into_text)).unwrap_or_default();

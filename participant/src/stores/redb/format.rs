@@ -6,6 +6,7 @@
 //! | `synod:prepared` | branch id (32 bytes) | [`PreparedRow`] |
 //! | `synod:marker` | branch id | [`OutcomeMarker`]: proof of the branch's outcome |
 //! | `synod:audit_log` | number | time and text of an audit record, and the messages that it deleted |
+//! | `synod:acceptance` | kind, topic and consumer of a usage or of an accepted risk | none |
 //! | `synod:counter` | a name | the next sequence number or audit record number |
 //! | `synod:outbox*`, `synod:inbox*` | see [`outbox`](super::outbox) and [`inbox`](super::inbox) | undelivered messages and deduplication rows |
 //! | any other name | user-defined | user-defined |
@@ -27,6 +28,8 @@ pub(super) const IDENTITY: TableDefinition<'static, &'static str, &'static [u8]>
     TableDefinition::new("synod:identity");
 pub(super) const PREPARED: ByteTable = TableDefinition::new("synod:prepared");
 pub(super) const MARKER: ByteTable = TableDefinition::new("synod:marker");
+pub(super) const ACCEPTANCES_NAME: &str = "synod:acceptance";
+pub(super) const ACCEPTANCES: ByteTable = TableDefinition::new(ACCEPTANCES_NAME);
 
 /// Table names with this prefix are reserved for Synod.
 pub(super) const RESERVED_PREFIX: &str = "synod:";

@@ -98,6 +98,20 @@ pub(super) fn create_tables(tx: &WriteTransaction) -> Result<(), AccessError> {
     Ok(())
 }
 
+/// Returns each inbox and topic that has a deduplication row.
+pub(super) fn handled_topics(tx: &WriteTransaction) -> Result<Vec<(String, String)>, AccessError> {
+    let applied = tx.open_table(APPLIED)?;
+    let (mut handled, mut start) = (Vec::new(), Vec::new());
+    while let Some(entry) = applied.range::<&[u8]>(&start[..]..)?.next() {
+        let names: (String, String) = codec::take(&mut entry?.0.value())
+            .map_err(|_| CorruptRow::new(APPLIED_NAME, "its key cannot be decoded"))?;
+        // The length of a source follows. It is at most 255, so its encoding sorts below these bytes.
+        start = [&codec::encode(&names)[..], &[0xff; 8]].concat();
+        handled.push(names);
+    }
+    Ok(handled)
+}
+
 fn dedup_state(
     snapshot: &Snapshot,
     inbox: &str,

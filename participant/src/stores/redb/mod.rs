@@ -41,6 +41,7 @@
 //! A copy needs its own identity before it is attached: run `synod database identify FILE --as copy`. Attaching rejects
 //! a copy while a file exists at the original's path, and otherwise assumes that the file has moved.
 
+mod acceptances;
 #[cfg(feature = "grpc")]
 mod admin;
 mod barrier;
@@ -74,7 +75,7 @@ use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, UnixMillis};
 use crate::outbox::store::{DeliveryRecorder, Hints};
 use crate::resource::{
     Blocker, BranchContext, BranchState, DeliveryReporter, FencingStore, FinishResult, Gate, InDoubtBranch,
-    Ledger, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
+    Ledger, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, RiskMonitor, Watermark,
 };
 use crate::stores::{RESTORE_COUNT_KEY, Rebind, check_cluster_id};
 use format::{AccessError, PreparedRow, byte_count};
@@ -137,6 +138,7 @@ struct RedbInner {
     recorder: Arc<DeliveryRecorder>,
     gate: Gate,
     server: ServerId,
+    risks: RiskMonitor,
     hints: Arc<Hints>,
 }
 
@@ -210,6 +212,7 @@ impl RedbDatabase {
     fn start(core: RedbCore) -> Result<Self, ResourceError> {
         let core = Arc::new(core);
         let writer = RedbWriter::start(&core)?;
+        let risks = RiskMonitor::new(core.options.name.as_deref().unwrap_or_default(), false);
         Ok(Self {
             inner: Arc::new(RedbInner {
                 core,
@@ -218,6 +221,7 @@ impl RedbDatabase {
                 recorder: Arc::default(),
                 gate: Gate::default(),
                 server: ledger::new_server_id(),
+                risks,
                 hints: Arc::default(),
             }),
         })
@@ -477,6 +481,10 @@ impl ResourceManager for RedbDatabase {
 
     fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
         self.inner.recorder.set_reporter(reporter);
+    }
+
+    fn risk_monitor(&self) -> RiskMonitor {
+        self.inner.risks.clone()
     }
 
     fn gate(&self) -> Gate {

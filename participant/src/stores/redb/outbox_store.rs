@@ -13,6 +13,7 @@ use synod_proto::codec;
 use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{Gtid, MessageId, ResourceId, UnixMillis};
 
+use super::acceptances::RedbAcceptances;
 use super::format::AccessError;
 use super::outbox::leases::RelayLeases;
 use super::outbox::tables::{self, MessageRow, QueueReader, RowState};
@@ -21,9 +22,9 @@ use super::system_tables::{audit_log, millis};
 use super::{RedbDatabase, RedbTransaction};
 use crate::outbox::store::sealed::Sealed;
 use crate::outbox::store::{
-    AdminChange, AuditRecord, DeliveryRecorder, Failure, Hints, INBOX_PREFIX, MessageFilter, OutboxStore,
-    OutboxTables, Queue, QueueStatus, QueuedMessage, ReadRequest, RelayResults, RowId, Side, StoredMessage,
-    lock_name, source_of,
+    AcceptanceTable, AdminChange, AuditRecord, DeliveryRecorder, Failure, Hints, INBOX_PREFIX, MessageFilter,
+    OutboxStore, OutboxTables, Queue, QueueStatus, QueuedMessage, ReadRequest, RelayResults, RowId, Side,
+    StoredMessage, lock_name, source_of,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery, DueTime, Message, PublishError};
 use crate::resource::{Gate, ResourceError, ResourceManager};
@@ -155,6 +156,10 @@ impl OutboxTables for RedbOutboxTables {
 
     fn gate(&self) -> &Gate {
         &self.0.inner.gate
+    }
+
+    fn acceptances(&self) -> Arc<dyn AcceptanceTable> {
+        Arc::new(RedbAcceptances(self.0.clone()))
     }
 
     async fn check_location(&self) -> Result<(), ResourceError> {

@@ -14,7 +14,7 @@ use super::format::{FORMAT, IDENTITY, MARKER, NAME_FORMAT, NAME_RESOURCE, PREPAR
 use super::locks::{LockKey, LockOwner, LockRequestResult, RowLockTable};
 use super::outbox::tables::QueueWriter;
 use super::snapshot::{Snapshot, failed};
-use super::{copies, inbox, system_tables};
+use super::{acceptances, copies, inbox, system_tables};
 use crate::resource::{Blocker, BranchContext, ResourceError, ResourceIdentity};
 
 /// The phase of an unfinished branch.
@@ -125,8 +125,10 @@ impl RedbState {
             migrate(&database, options)?;
             snapshot = Snapshot::begin(&database)?;
         }
+        let identity = snapshot.identity()?;
+        acceptances::create_if_missing(&database, options)?;
         let mut state = Self {
-            identity: Some(snapshot.identity()?),
+            identity: Some(identity),
             origin: copies::FileOrigin::load(&database, options)?,
             watermark: snapshot.read_watermark()?,
             // Keep counting across a reopen, so that old owners are never mistaken for new ones.
@@ -307,6 +309,7 @@ fn migrate(database: &Database, options: &RedbOptions) -> Result<(), ResourceErr
         system_tables::create(&tx)?;
         QueueWriter::for_writing(&tx)?;
         inbox::create_tables(&tx)?;
+        acceptances::create(&tx)?;
     }
     tx.commit().map_err(failed)
 }

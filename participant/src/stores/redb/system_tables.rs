@@ -8,8 +8,8 @@ use synod_proto::codec;
 use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{Gtid, UnixMillis};
 
-use super::format::{AccessError, ByteTable, CorruptRow};
-use crate::outbox::store::AuditRecord;
+use super::format::{ACCEPTANCES, AccessError, ByteTable, CorruptRow};
+use crate::outbox::store::{Acceptance, AuditRecord};
 
 /// Maximum number of rows deleted or released by one local transaction, so that other requests can run
 /// between batches.
@@ -28,6 +28,12 @@ pub(super) fn create(tx: &WriteTransaction) -> Result<(), AccessError> {
     tx.open_table(COUNTER)?;
     tx.open_table(AUDIT_LOG)?;
     Ok(())
+}
+
+/// Returns whether the row is new.
+pub(super) fn insert_acceptance(tx: &WriteTransaction, row: &Acceptance) -> Result<bool, AccessError> {
+    let key = codec::encode(&(&row.kind, &row.topic, &row.consumer));
+    Ok(tx.open_table(ACCEPTANCES)?.insert(&key[..], &[][..])?.is_none())
 }
 
 pub(super) fn append_audit_record(

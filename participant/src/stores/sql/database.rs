@@ -17,6 +17,7 @@ use super::{
 };
 use crate::outbox::store::{DeliveryRecorder, Hints, PollerSlot};
 use crate::resource::{BranchContext, Gate, ResourceError, ResourceIdentity};
+use crate::risk::{AcceptanceTable, RiskMonitor};
 use crate::stores::check_cluster_id;
 use crate::task_lease::{TaskLease, TaskLeases};
 
@@ -122,7 +123,7 @@ impl Dialect {
 /// Access to the `synod_*` tables of one database. Each call uses a connection from the resource manager's
 /// pool.
 #[tonic::async_trait]
-pub(in crate::stores) trait SystemDatabase: Send + Sync {
+pub(in crate::stores) trait SystemDatabase: AcceptanceTable {
     fn dialect(&self) -> &'static Dialect;
 
     fn poller(&self) -> &PollerSlot;
@@ -177,6 +178,7 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     task_leases: OnceLock<Arc<TaskLeases>>,
     recorder: Arc<DeliveryRecorder>,
     gate: Gate,
+    pub(in crate::stores) risks: RiskMonitor,
 }
 
 impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
@@ -187,11 +189,12 @@ where
         connections: Arc<ConnectionPool<C>>,
         messaging_connections: Arc<ConnectionPool<C>>,
         tables: SystemTables,
-        dialect: &'static Dialect,
         identity: ResourceIdentity,
         check_settings: CheckSettings<C>,
         replication: Option<Arc<dyn Replication>>,
+        risks: RiskMonitor,
     ) -> Arc<Self> {
+        let dialect = tables.dialect();
         let server_check = Arc::new(ServerCheck {
             settings: check_settings,
             dialect,
@@ -221,6 +224,7 @@ where
             hints: Arc::default(),
             recorder: Arc::default(),
             gate: Gate::default(),
+            risks,
         })
     }
 

@@ -28,6 +28,7 @@ mod probe;
 mod read_bound;
 mod rebind;
 mod replication;
+mod risks;
 mod savepoint;
 mod schema;
 #[cfg(all(test, feature = "agent"))]
@@ -76,6 +77,8 @@ pub(super) use rebind::rebind;
 pub(super) use replication::Replication;
 #[cfg(feature = "postgres")]
 pub(crate) use replication::ReplicationError;
+#[cfg(feature = "postgres")]
+pub(super) use risks::{SELECT_ACCEPTANCES, decode_acceptances};
 pub use savepoint::Savepoint;
 #[cfg(feature = "mysql")]
 pub(super) use schema::with_checksum;

@@ -17,12 +17,13 @@ use super::polls::Polls;
 use super::statement::unindexed;
 use super::waiting_rows::{is_ready, keys_of};
 use super::{
-    MessageSql, QueryResult, SqlValue, Statement, SystemDatabase, audit_log, gtid_hex, statement, steps,
+    MessageSql, QueryResult, SqlValue, Statement, SystemDatabase, audit_log, gtid_hex, risks, statement,
+    steps,
 };
 use crate::outbox::store::{
-    AdminChange, AuditRecord, DeliveryRecorder, Failure, HintChannel, Hints, MemberChange, MessageFilter,
-    MessageState, OutboxTables, Partitions, PollerSlot, Queue, QueueOwnership, QueueStatus, QueuedMessage,
-    ReadRequest, RelayResults, RowId, STEPS_CONSUMER, Side, StoredMessage,
+    AcceptanceTable, AdminChange, AuditRecord, DeliveryRecorder, Failure, HintChannel, Hints, MemberChange,
+    MessageFilter, MessageState, OutboxTables, Partitions, PollerSlot, Queue, QueueOwnership, QueueStatus,
+    QueuedMessage, ReadRequest, RelayResults, RowId, STEPS_CONSUMER, Side, StoredMessage,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery};
 use crate::resource::{Gate, ResourceError, TaskLease};
@@ -141,6 +142,10 @@ impl OutboxTables for SqlOutboxTables {
 
     fn gate(&self) -> &Gate {
         self.database.gate()
+    }
+
+    fn acceptances(&self) -> Arc<dyn AcceptanceTable> {
+        self.database.clone()
     }
 
     async fn check_location(&self) -> Result<(), ResourceError> {
@@ -464,6 +469,7 @@ impl OutboxTables for SqlOutboxTables {
                 .delete("synod_outbox", is_one_of(self.sql, rows, in_state(*state))),
             AdminChange::Subscribe(queue) => self.insert_subscription(queue),
             AdminChange::Unsubscribe(queue) => self.sql.delete("synod_outbox_subscription", in_queue(queue)),
+            AdminChange::Accept(row) => risks::insert_sql(self.database.dialect(), row),
         };
         let statements = self
             .sql

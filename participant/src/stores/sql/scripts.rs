@@ -102,6 +102,11 @@ pub(crate) trait ScriptStore: Send + Sync {
     /// Records the name of a branch that the application has prepared, so that phase 2 need not look it up.
     fn remember_prepared(&self, enlistment: Enlistment, context: &BranchContext);
 
+    /// Fails if the server has a risk for an SDK's handlers, and the database has never been used for them (T36).
+    async fn admit_handlers(&self) -> Result<(), ResourceError> {
+        Ok(())
+    }
+
     /// Returns the scripts of a handler's transaction. `begin` fails if another one has written any of the rows, and `end`
     /// commits.
     fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts;

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use synod_participant_core::loss::ServerId;
 
 use super::{Dialect, SystemTables};
-use crate::resource::{ResourceError, ResourceIdentity};
+use crate::resource::{ResourceError, ResourceIdentity, RiskMonitor};
 
 /// What a server that passes the checks accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,12 +60,19 @@ impl DataLossPolicy {
         }
     }
 
+    /// Returns the monitor of a database that is opened with this policy.
+    pub(in crate::stores) fn risk_monitor(self, database: &str) -> RiskMonitor {
+        RiskMonitor::new(database, self != Self::Reject)
+    }
+
     /// Applies the policy to one setting. `problem` says what is wrong unless `is_durable`.
     pub(in crate::stores) fn check(self, is_durable: bool, problem: &str) -> Result<(), ResourceError> {
         match self {
             _ if is_durable => {}
             Self::Reject => return Err(ResourceError::Invalid(problem.to_owned())),
-            Self::Warn => tracing::warn!("only `synod dev` accepts this server: {problem}"),
+            Self::Warn => {
+                tracing::warn!("continuing, although `synod agent` would reject this server: {problem}")
+            }
             Self::Ignore => {}
         }
         Ok(())

@@ -30,6 +30,10 @@ impl SystemTables {
         }
     }
 
+    pub(super) fn dialect(&self) -> &'static Dialect {
+        self.dialect
+    }
+
     pub(in crate::stores) fn schema(&self) -> &str {
         &self.schema
     }
@@ -87,7 +91,7 @@ impl SystemTables {
     }
 
     /// Returns those of the named tables that exist.
-    pub(super) async fn existing<'n>(
+    pub(in crate::stores) async fn existing<'n>(
         &self,
         connection: &mut dyn SqlConnection,
         names: &[&'n str],

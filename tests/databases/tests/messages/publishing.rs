@@ -211,6 +211,45 @@ async fn sql_and_the_library_store_the_same_messages_and_raise_the_same_errors()
     }
 }
 
+/// On MySQL, rejecting 8,000 headers once took 30 s.
+#[tokio::test]
+async fn message_far_beyond_a_limit_is_rejected_quickly_with_the_same_error() {
+    let (_orders, outbox, owner_url) = open().await;
+    let mut connection = connect(&owner_url).await;
+    let with_headers = |count: usize, value_len: usize| Case {
+        headers: (0..count)
+            .map(|name| (name.to_string(), "v".repeat(value_len)))
+            .collect(),
+        ..Case::keyed(TOPIC, "", "")
+    };
+    let large = "x".repeat(4 << 20);
+    let cases = [
+        (with_headers(8_000, 1), "at most 64 headers"),
+        (with_headers(64, 15_000), "but the limit is 8192"),
+        (with_headers(64, 100_000), "but the limit is 8192"),
+        (Case::keyed(&large, "", ""), "invalid topic name"),
+        (Case::keyed(TOPIC, &large, ""), "but the limit is 512"),
+        (Case::keyed(TOPIC, "", &large), "but the limit is 524288"),
+    ];
+    for (case, expected) in &cases {
+        for interface in [Interface::Sql, Interface::SqlMany, Interface::LibraryMany] {
+            let mut tx = connection.begin().await.unwrap();
+            let began_at = Instant::now();
+            let published = interface.publish(&outbox, &mut tx, std::slice::from_ref(case));
+            let error = published.await.unwrap_err();
+            let elapsed = began_at.elapsed();
+            assert!(
+                error.contains(expected) && error.len() < 1000,
+                "{interface:?}: {error:.200}"
+            );
+            assert!(
+                elapsed < Duration::from_secs(10),
+                "{interface:?}, {expected}: {elapsed:?}"
+            );
+        }
+    }
+}
+
 #[tokio::test]
 async fn many_messages_are_published_in_order_or_not_at_all() {
     let (orders, outbox, owner_url) = open().await;

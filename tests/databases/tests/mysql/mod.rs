@@ -40,7 +40,7 @@ use synod::stores::mysql::{MySqlDatabase, MySqlOptions, MySqlTransaction};
 use synod_conformance::PrivateServer;
 use synod_snapshots::{assert_snapshot, transcript};
 
-use crate::{CLUSTER_ID, COUNT, branch, retry_until_ok, savepoints};
+use crate::{CLUSTER_ID, COUNT, branch, retry_until_ok, risks, savepoints};
 
 const SELL: &str = "UPDATE items SET count = count - 1 WHERE name = 'bolt'";
 
@@ -454,7 +454,7 @@ async fn prepare_blocked_by_backup_fails_at_deadline() {
 /// A MariaDB replica lists its primary's prepared branches. Finishing one of them on the replica would break
 /// replication.
 #[tokio::test(flavor = "multi_thread")]
-async fn mariadb_replica_is_rejected_and_primary_warns() {
+async fn t36_mariadb_replica_is_rejected_and_its_primary_has_a_risk() {
     let (primary, replica) = (PrivateServer::mariadb(), PrivateServer::mariadb());
     let (primary, replica) = (primary.unwrap(), replica.unwrap());
     for (server, id) in [(&primary, "1"), (&replica, "2")] {
@@ -462,6 +462,7 @@ async fn mariadb_replica_is_rejected_and_primary_warns() {
             .start_with(&[("log_bin", "on"), ("sync_binlog", "1"), ("server_id", id)])
             .unwrap();
     }
+    let shop = MySqlShop::new(&primary).await;
     let address = primary.url().rsplit_once('@').unwrap().1;
     let (host, port) = address.split_once(':').unwrap();
     let mut admin = connect(replica.url()).await;
@@ -470,7 +471,6 @@ async fn mariadb_replica_is_rejected_and_primary_warns() {
          MASTER_SSL_VERIFY_SERVER_CERT = 0, MASTER_USE_GTID = slave_pos; START SLAVE"
     );
     run(&mut admin, &follow).await.expect("follows");
-    let shop = MySqlShop::new(&primary).await;
     let url = shop
         .url
         .replace(address, replica.url().rsplit_once('@').unwrap().1);
@@ -489,6 +489,29 @@ async fn mariadb_replica_is_rejected_and_primary_warns() {
     let text =
         crate::safe_defaults::attach_warnings(async { MySqlDatabase::open(&shop.url).await.unwrap() }).await;
     assert!(text.contains("this MariaDB server has replicas"), "{text}");
+
+    let new = primary.create_database("new").unwrap();
+    let rejection = open(&new).await.unwrap_err().to_string();
+    let store = MySqlDatabase::open(&new).await.unwrap();
+    let inbox = synod::inbox::Inbox::builder(&store, "stock").handle("sold", async |_, _| Ok(()));
+    let _inbox = inbox.open().await.expect("a handler in Rust does not use XA");
+    let agent = risks::Agent::start(&new, "shop", &[]).await;
+    let step = synod::steps::StepId {
+        branch: branch(Duration::from_secs(60)).branch,
+        number: 1,
+    };
+    let requests = [
+        serde_json::json!({ "op": "subscribe", "topic": "placed" }),
+        serde_json::json!({ "op": "barrier", "id": step, "phase": "try", "input": "null" }),
+    ];
+    for request in &requests {
+        assert_eq!(agent.error_of(request).await.as_ref(), Some(&rejection));
+    }
+    risks::accept_as_told(&new, &rejection).await;
+    for request in &requests {
+        assert_eq!(agent.error_of(request).await, None);
+    }
+    open(&new).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -26,7 +26,7 @@ async fn warnings(url: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn e11_online_alter_is_warned_about_and_both_remedies_keep_the_branch() -> Result<(), BoxError> {
+async fn e11_t36_online_alter_is_a_risk_and_both_remedies_keep_the_branch() -> Result<(), BoxError> {
     let server = PrivateServer::mariadb()?;
     let mut shop = MySqlShop::new(&server).await;
     let url = shop.url.clone();
@@ -34,7 +34,17 @@ async fn e11_online_alter_is_warned_about_and_both_remedies_keep_the_branch() ->
         assert_eq!(warnings(&url).await, "");
         return Ok(());
     }
+    query(&url, ["SET GLOBAL old_mode = DEFAULT"]).await?;
     assert_mentions(&warnings(&url).await, &["LOCK=SHARED", "LOCK_ALTER_TABLE_COPY"]);
+    let new = server.create_database("new")?;
+    let rejection = open(&new).await.unwrap_err().to_string();
+    assert_mentions(&rejection, &["--risk online-alter"]);
+    let remedy = rejection
+        .split('`')
+        .find(|quoted| quoted.starts_with("SET GLOBAL"));
+    query(&url, [remedy.unwrap()]).await?;
+    open(&new).await?;
+
     for (old_mode, clause, expected) in [("", ", LOCK=SHARED", "2"), ("LOCK_ALTER_TABLE_COPY", "", "1")] {
         let branch = shop.prepared(SELL).await;
         // The restart detaches the branch.

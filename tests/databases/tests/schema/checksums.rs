@@ -196,7 +196,7 @@ async fn j9_previous_release_does_not_create_its_mysql_procedures_beside_newer_t
     open(&url, Current).await.unwrap();
     let comments = "SELECT routine_comment FROM information_schema.routines WHERE routine_schema = DATABASE() \
                     ORDER BY routine_name";
-    let remaining = ["mysql/lock_topic.sql", "mysql/publish_many.sql"]
-        .map(|file| format!("Synod procedure version 1, checksum {}", pinned()[file]));
+    let remaining = [("mysql/lock_topic.sql", 1), ("mysql/publish_many.sql", 2)]
+        .map(|(file, version)| format!("Synod procedure version {version}, checksum {}", pinned()[file]));
     assert_eq!(sql(&url, comments).await, remaining);
 }

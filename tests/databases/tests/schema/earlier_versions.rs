@@ -1,5 +1,5 @@
-//! The tables of each earlier version open with their messages. Released migrations and procedures never change, so running
-//! the first few creates exactly what their release did.
+//! The tables of each earlier version open with their messages. Released migrations never change, so running the first few
+//! creates exactly what their release did.
 
 use synod::inbox::{Inbox, InboxStore};
 use synod::outbox::{Admin, Consumer, MessageFilter, MessageState, Outbox};
@@ -11,6 +11,10 @@ use tokio::time::timeout;
 
 use super::{next_version, sql};
 use crate::database_cli::database;
+use crate::risks::{message_risk_count, open_inbox};
+
+/// The MySQL procedure of the releases before version 4 of the tables.
+const FIRST_PROCEDURE: &str = include_str!("earlier_procedures/publish_1.sql");
 
 /// Creates the tables of a version, with an identity and a subscription, and publishes through that version's routine.
 async fn create_with_messages(server: &PrivateServer, version: u32) -> String {
@@ -18,11 +22,13 @@ async fn create_with_messages(server: &PrivateServer, version: u32) -> String {
     let url = server.create_database(&name).unwrap();
     let (scheme, _) = url.split_once("://").unwrap();
     let (script, _) = database(&["schema", &format!("{scheme}://")], 0).await;
-    let (earlier, later) = script
+    let (earlier, _) = script
         .split_once(&format!("-- Migration {}\n", version + 1))
         .unwrap();
-    let procedure = later.split("\nDELIMITER //").nth(1);
-    let procedure = procedure.map_or_else(String::new, |procedure| format!("DELIMITER //{procedure}"));
+    let procedure = match scheme {
+        "postgres" => String::new(),
+        _ => format!("DELIMITER //\n{FIRST_PROCEDURE} //"),
+    };
     server
         .sql(&format!("{earlier}\n{procedure}"), Some(&name))
         .unwrap();
@@ -98,4 +104,41 @@ async fn j9_pending_messages_of_each_earlier_version_are_delivered_on_mysql() {
         let url = create_with_messages(&server, version).await;
         assert_delivers(MySqlDatabase::open(&url).await.unwrap()).await;
     }
+}
+
+/// Two names have applied messages before the upgrade, and a third has subscribed, so stopping one would be an outage. Returns
+/// the database's URL.
+async fn check_earlier_names<S: InboxStore>(server: &PrivateServer, open: impl AsyncFn(&str) -> S) -> String {
+    let url = create_with_messages(server, next_version(server.url()) - 2).await;
+    let applied = ["web", "worker"].map(|name| {
+        format!(
+            "INSERT INTO synod_inbox (consumer, topic, source, id, digest, is_timed, message_time, retained_since) \
+             VALUES ('{name}', 'placed', 'shop', '1', 0, TRUE, now(), now());"
+        )
+    });
+    sql(&url, &applied.concat()).await;
+
+    for name in ["web", "worker", "billing"] {
+        let store = open(&url).await;
+        let _inbox = open_inbox(&store, name).await.unwrap();
+        assert_eq!(message_risk_count(&store).await, 1, "{name}");
+    }
+    let rejection = open_inbox(&open(&url).await, "new").await.unwrap_err();
+    assert!(rejection.to_string().contains("second-consumer"), "{rejection}");
+    url
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t36_names_from_before_an_upgrade_only_raise_an_alert_on_postgres() {
+    let open = async |url: &str| PostgresDatabase::open(url).await.unwrap();
+    check_earlier_names(&crate::postgres::SERVER, open).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t36_names_from_before_an_upgrade_only_raise_an_alert_on_mysql() {
+    let open = async |url: &str| MySqlDatabase::open(url).await.unwrap();
+    let url = check_earlier_names(&crate::mysql::SERVER, open).await;
+    // An SDK's handlers may have run too, so MariaDB's replicas must not stop them.
+    let usages = sql(&url, "SELECT DISTINCT kind FROM synod_acceptance ORDER BY kind").await;
+    assert_eq!(usages, ["earlier-queue", "handler", "xa-handlers"]);
 }

@@ -4,6 +4,7 @@
 mod fixture;
 mod order;
 mod python_sdk;
+mod risks;
 mod sink;
 mod source;
 

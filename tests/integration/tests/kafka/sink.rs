@@ -10,7 +10,7 @@ use synod::outbox::{Admin, Delivery, Message, MessageState, SendErrorKind, Sink 
 use synod_integration::kafka_broker::{PASSWORD, USER};
 use tokio::task::block_in_place;
 
-use crate::fixture::{BROKER, Fixture, await_eq, config, create_topic, list, log_count};
+use crate::fixture::{BROKER, Fixture, await_eq, config, create_topic, list};
 
 fn delivery(topic: &str, key: &str, body: &str) -> Delivery {
     Delivery::new("test", format!("{key}-{}", body.len()), topic)
@@ -265,22 +265,6 @@ async fn d15_clients_are_replaced_when_their_credentials_change() {
     std::fs::write(&password, PASSWORD).unwrap();
     std::fs::copy(BROKER.certificate_path(), &ca).unwrap();
     await_eq(["a1"], async || fixture.applied().await).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn topic_that_can_lose_messages_causes_one_warning_per_cause() {
-    let fixture = Fixture::without_topic("fragile").await;
-    create_topic("fragile", 1, &[("cleanup.policy", "compact")]).await;
-    create_topic("capped", 1, &[("min.insync.replicas", "2")]).await;
-    let sink = fixture.sink();
-    for topic in ["capped", "fragile", "fragile"] {
-        await_eq(true, async || sink.ready(topic).await.is_ok()).await;
-    }
-    let counts = |topic| {
-        let causes = ["only one replica", "`min.insync.replicas` is 1", "is compacted"];
-        causes.map(|cause| log_count(&["WARN", &format!("topic=\"{topic}\""), cause]))
-    };
-    await_eq([[1, 1, 1], [1, 0, 0]], async || ["fragile", "capped"].map(counts)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,7 +9,7 @@ use super::tables::{MessageContent, MessageRow, QueueWriter, RowState};
 use crate::outbox::Delivery;
 use crate::outbox::store::{AdminChange, Failure, MessageState, Queue, RelayResults};
 use crate::stores::redb::format::{AccessError, read_row};
-use crate::stores::redb::system_tables::{MAX_SWEEP_ROWS, append_audit_record, millis};
+use crate::stores::redb::system_tables::{MAX_SWEEP_ROWS, append_audit_record, insert_acceptance, millis};
 
 /// The table name of the locks on message keys, and of the write intents that the writer passes to [`publish`]. No such
 /// table exists in the file.
@@ -134,6 +134,7 @@ pub(crate) fn change(
         }
         AdminChange::Subscribe(queue) => changed_count = tables.subscribe(queue)?.into(),
         AdminChange::Unsubscribe(queue) => changed_count = tables.unsubscribe(queue)?.into(),
+        AdminChange::Accept(row) => changed_count = insert_acceptance(tx, row)?.into(),
     }
     append_audit_record(tx, now, audit_record, deleted)?;
     Ok(changed_count)

@@ -197,3 +197,23 @@ async fn votes_and_acknowledgements_wait_for_the_replica() -> Result<(), BoxErro
     assert_eq!(shop.bolts().await, 3);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MySQL"]
+async fn t36_asynchronous_replica_rejects_a_new_database() -> Result<(), BoxError> {
+    let (primary, _replica) = start_pair().await?;
+    let url = primary.create_database("shop")?;
+    let mut admin = connect(&url).await;
+    MySqlDatabase::open(&url).await?;
+    let grants = crate::mysql_grant("clerk", "shop.*");
+    let setup = format!("CREATE USER clerk; {grants}; GRANT PROCESS ON *.* TO clerk");
+    run(&mut admin, &setup).await?;
+    run(&mut admin, "SET GLOBAL rpl_semi_sync_source_enabled = OFF").await?;
+    for url in [&url, &url.replace("root@", "clerk@")] {
+        let rejection = open(url).await.unwrap_err().to_string();
+        assert!(rejection.contains("--risk async-standby"), "{rejection}");
+    }
+    run(&mut admin, "SET GLOBAL rpl_semi_sync_source_enabled = ON").await?;
+    open(&url).await?;
+    Ok(())
+}
