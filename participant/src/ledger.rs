@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use synod_participant_core::loss::{FoundLoss, Inspection, LossRecord, MarkerTimes, ServerId};
+use synod_participant_core::store::InDoubtBranch;
 use synod_proto::ids::{BranchId, Gtid, UnixMillis};
 use synod_proto::loss::{LostSpan, Witness};
 
+use crate::error::ResourceError;
 use crate::gate::AddressDigest;
-use crate::resource::{InDoubtBranch, ResourceError};
 
 // The entries are fencing tokens with names that no lock can have. Like those, they belong to the coordinator, so a rebind resets
 // them to 0, and a copy loses them.

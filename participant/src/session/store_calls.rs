@@ -3,6 +3,7 @@
 use super::resource::ErasedResource;
 use super::state::SharedSessionState;
 use crate::error::text::error_message;
+use crate::gate::Standing;
 use crate::ledger::{OTHER_SERVER, on_server};
 use crate::resource::{InDoubtBranch, ResourceError, Watermark};
 use crate::task_lease::{SHORT_TTL, new_holder_name};
@@ -79,6 +80,11 @@ impl StoreCalls {
                     let error = shared.on_foreign_coordinator(resource.id, expected, found);
                     tracing::error!(%error, "an attached database cannot take part in transactions");
                     return None;
+                }
+                // `attach` would have failed if a leader had responded in time. An acceptance opens the gate again.
+                if let ResourceError::Invalid(reason) = &error {
+                    let reject = |standing: &mut _| *standing = Standing::Rejected(reason.clone());
+                    shared.attachments().update_standing(resource.id, reject);
                 }
                 tracing::warn!(database = %resource, %error, "failed to bind the new database to the coordinator; retrying");
                 tokio::time::sleep(BIND_RETRY_DELAY).await;

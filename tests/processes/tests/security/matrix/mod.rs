@@ -516,7 +516,7 @@ async fn send_in_session(
     if !row.allowed.contains(&caller) {
         // The owner and an operator may attach the database, and then receive its requests.
         let is_leak = |response: &&SessionResponse| match response {
-            SessionResponse::InquiryResponse { .. } => true,
+            SessionResponse::InquiryResponse { .. } | SessionResponse::LossVerdicts(_) => true,
             SessionResponse::Deliver { .. } | SessionResponse::Prepare { .. } => {
                 !matches!(caller, Caller::Owner | Caller::Operator)
             }

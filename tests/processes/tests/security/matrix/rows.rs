@@ -10,6 +10,7 @@ use synod_proto::database::{Database, DatabaseName};
 use synod_proto::history::{Blocker, DeliveryReport, EncodedReport, MessagePurpose, PublishedMessage};
 use synod_proto::ids::{FencingToken, Gtid, MessageId, RequestId, Version};
 use synod_proto::locks::{ListKind, LockCommand, LockServiceRequest};
+use synod_proto::loss::{LossReport, LostSpan};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{AbortCause, AbortKind, BranchVote, Progress, SessionRequest, Vote};
 use synod_proto::text::AuditInfo;
@@ -406,6 +407,13 @@ fn database_requests() -> Vec<Row> {
                 resource: target.resource(),
                 text: REASON.to_owned(),
             })
+        }),
+        row("loss", OWNER_OR_OPERATOR, Effect::Write, |target| {
+            session(SessionRequest::Loss(LossReport {
+                resource: target.resource(),
+                span: LostSpan::default(),
+                held: Vec::new(),
+            }))
         }),
         row("acknowledge", OWNER_OR_OPERATOR, Effect::Write, |target| {
             let (branch, resource) = (first_branch(target.committed), target.resource());

@@ -172,6 +172,8 @@ impl Target {
         let mut in_doubt = admin.list_in_doubt(page).await.unwrap().into_inner();
         let gtids = [self.undecided, self.voting, self.committed].map(Bytes::from);
         in_doubt.transactions.retain(|one| gtids.contains(&one.gtid));
+        // This has those of all targets. The status shows this target's loss as a hazard.
+        in_doubt.losses = None;
         let status = coordinator
             .status(v1::StatusRequest {})
             .await
