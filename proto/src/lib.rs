@@ -6,8 +6,8 @@
 //! the protocol version. [`history`] has the reports on transactions that the leader keeps for operators.
 //! [`auth`] defines identities and roles. [`time`] and [`random`] supply time and
 //! randomness to the sans-I/O cores. The `grpc` feature adds the generated code ([`v1`]), its conversion to
-//! domain types ([`wire`]), clocks ([`environment`]), connections ([`net`]), and the handling of [`secrets`] in
-//! URLs.
+//! domain types ([`wire`]), clocks ([`environment`]), connections ([`net`]), text [`files`], and the handling of
+//! [`secrets`] in URLs.
 //!
 //! Without the `grpc` feature the crate is `no_std`, which is how the two cores use it.
 //!
@@ -23,6 +23,8 @@ pub mod database;
 pub mod deadlock;
 #[cfg(feature = "grpc")]
 pub mod environment;
+#[cfg(feature = "grpc")]
+pub mod files;
 pub mod history;
 pub mod ids;
 pub mod limits;

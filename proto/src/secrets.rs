@@ -60,11 +60,11 @@ pub fn read(what: &str, setting: &str) -> Result<String, String> {
 fn read_file(path: &str) -> io::Result<String> {
     static PIPES: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
     if fs::metadata(path)?.is_file() {
-        return fs::read_to_string(path);
+        return crate::files::read_text(path);
     }
     let mut pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
     if !pipes.contains_key(path) {
-        pipes.insert(path.to_owned(), fs::read_to_string(path)?);
+        pipes.insert(path.to_owned(), crate::files::read_text(path)?);
     }
     Ok(pipes[path].clone())
 }

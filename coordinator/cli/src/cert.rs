@@ -296,7 +296,7 @@ fn list(dir: &Path) -> Result<Vec<PathBuf>, CliError> {
 }
 
 fn read(file: &Path) -> Result<String, CliError> {
-    fs::read_to_string(file).map_err(|error| cannot("read", file, &error))
+    synod_proto::files::read_text(file).map_err(|error| cannot("read", file, &error))
 }
 
 fn cannot(action: &str, path: &Path, error: &io::Error) -> CliError {

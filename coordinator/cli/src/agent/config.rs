@@ -123,7 +123,7 @@ impl AgentConfig {
         let mut table = Table::new();
         if let Some(file) = file {
             let name = file.display();
-            let text = std::fs::read_to_string(file);
+            let text = synod_proto::files::read_text(file);
             let text =
                 text.map_err(|error| invalid(format!("{name}: cannot read the configuration: {error}")))?;
             table = toml::from_str::<Self>(&text)

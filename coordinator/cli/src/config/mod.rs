@@ -113,7 +113,7 @@ impl RawConfig {
     ///
     /// Fails if the file cannot be read, is not TOML, or has an unknown key or a value of the wrong type.
     pub(crate) fn read(file: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(file).map_err(|error| {
+        let text = synod_proto::files::read_text(file).map_err(|error| {
             ConfigError(format!(
                 "{}: cannot read the configuration: {error}",
                 file.display()
