@@ -33,17 +33,12 @@ pub(super) fn init_logging(filter: &str) -> Result<(), CliError> {
     init(filter, Identity::new(), Targets::new())
 }
 
-/// Also exports the library's spans with OTLP over gRPC if `OTEL_EXPORTER_OTLP_ENDPOINT` is set, until the result is dropped.
+/// Also exports the library's spans if an OTLP endpoint is configured, until the result is dropped.
 /// Needs a runtime.
 pub(super) fn init_with_traces(filter: &str) -> Result<Box<dyn Send>, CliError> {
     #[cfg(feature = "full")]
-    if std::env::var_os("OTEL_EXPORTER_OTLP_ENDPOINT").is_some() {
+    if let Some(provider) = crate::otlp::tracer_provider()? {
         use opentelemetry::trace::TracerProvider as _;
-        let exporter = opentelemetry_otlp::SpanExporter::builder().with_tonic().build();
-        let exporter = exporter.map_err(|error| CliError::new(ExitKind::Configuration, error.to_string()))?;
-        let provider = opentelemetry_sdk::trace::SdkTracerProvider::builder()
-            .with_batch_exporter(exporter)
-            .build();
         let exported = Targets::new().with_target("synod::trace", Level::DEBUG);
         let spans = tracing_opentelemetry::layer().with_tracer(provider.tracer("synod"));
         return init(filter, spans, exported).map(|()| Box::new(provider) as _);

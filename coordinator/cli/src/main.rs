@@ -33,6 +33,8 @@ mod logging;
 mod member;
 mod messages;
 mod metrics;
+#[cfg(feature = "full")]
+mod otlp;
 mod output;
 mod progress;
 mod restore;

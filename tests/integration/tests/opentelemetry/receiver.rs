@@ -25,17 +25,17 @@ pub(crate) struct Receiver(pub(crate) Arc<Mutex<Vec<(String, Span)>>>);
 impl Receiver {
     /// Also returns its URL.
     pub(crate) fn start() -> (Self, String) {
+        Self::serve("http", Server::builder())
+    }
+
+    pub(crate) fn serve(scheme: &str, mut server: Server) -> (Self, String) {
         let (receiver, incoming) = (
             Self::default(),
             TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap(),
         );
-        let endpoint = format!("http://{}", incoming.local_addr().unwrap());
+        let endpoint = format!("{scheme}://{}", incoming.local_addr().unwrap());
         let service = TraceServiceServer::new(receiver.clone());
-        tokio::spawn(
-            Server::builder()
-                .add_service(service)
-                .serve_with_incoming(incoming),
-        );
+        tokio::spawn(server.add_service(service).serve_with_incoming(incoming));
         (receiver, endpoint)
     }
 }
