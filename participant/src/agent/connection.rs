@@ -22,6 +22,9 @@ const MAX_HANDSHAKE_LINE_BYTES: usize = 1024;
 /// A client that does not read its reply for this long is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a client may continue to write a request that is too long. It is an SDK's timeout for most requests.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The connection is of no further use. Its scope, if it has one, fails.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnectionClosed;
@@ -117,7 +120,7 @@ impl Client {
                 Ok(_) => "malformed request: missing field `seq`".to_owned(),
                 Err(error) => format!("malformed request: {error}"),
             },
-            _ if line.len() == self.max_line_bytes => format!("a request has at most {} bytes", line.len()),
+            _ if line.len() == self.max_line_bytes => return Err(self.reject_long_line().await),
             _ => return Err(ConnectionClosed),
         };
         Err(self.reject(&problem).await)
@@ -196,6 +199,27 @@ impl Client {
         // Closing before the request has arrived would make the client's write fail, and hide the reason.
         _ = timeout(Duration::from_secs(1), self.receive()).await;
         _ = self.send(Err(Failure::retry(text))).await;
+    }
+
+    /// Lets an authenticated client finish its write. Otherwise that would fail, and hide the reason.
+    async fn reject_long_line(&mut self) -> ConnectionClosed {
+        let problem = format!("a request has at most {} bytes", self.max_line_bytes);
+        let closed = self.reject(&problem).await;
+        if self.max_line_bytes == MAX_LINE_BYTES {
+            _ = timeout(DISCARD_TIMEOUT, self.discard_line()).await;
+        }
+        closed
+    }
+
+    async fn discard_line(&mut self) -> std::io::Result<()> {
+        loop {
+            let bytes = self.io.fill_buf().await?;
+            if bytes.is_empty() || bytes.contains(&b'\n') {
+                return Ok(());
+            }
+            let count = bytes.len();
+            self.io.consume(count);
+        }
     }
 
     /// Reports a violation of the protocol.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
-use synod_proto::text::{redact_urls, truncate_text};
+use synod_proto::text::{redact_urls, truncate_text, truncate_to};
 
 use crate::call::RouteMode;
 use crate::error::sql::{is_outage_before_work, is_transient_code};
@@ -29,6 +29,9 @@ const MIN_ENLIST_TIMEOUT_MS: u64 = 2000;
 
 /// An SDK's timer can fire this much before the agent's, because both round to milliseconds.
 pub(super) const TIMER_SLACK: Duration = Duration::from_millis(5);
+
+/// The limit of an error's message, which may quote a field of the request. None of the agent's own texts reaches it.
+const MAX_FAILURE_BYTES: usize = 16 << 10;
 
 pub(super) type Headers = BTreeMap<String, String>;
 
@@ -425,7 +428,7 @@ impl Failure {
                 _ => FailureKind::Failed,
             },
             status: status.as_u16(),
-            message: message.to_string(),
+            message: truncate_to(message.to_string(), MAX_FAILURE_BYTES),
             reason: None,
         }
     }

@@ -44,6 +44,9 @@ const POOL_WAIT_SLACK: Duration = Duration::from_millis(50);
 /// Further holders in a `pool_wait` are ignored.
 const MAX_POOL_HOLDERS: usize = 64;
 
+/// Each label that a transaction does not keep is logged. Those beyond this number are ignored silently.
+const MAX_OFFERED_LABELS: usize = 64;
+
 /// What the application has begun in a scope.
 struct Work<'a> {
     service: &'a Service,
@@ -96,7 +99,7 @@ pub(super) async fn initiate(
     if let Err(failure) = begin.route.apply_to(&txn) {
         return client.send(Err(failure)).await;
     }
-    for (key, value) in &begin.labels {
+    for (key, value) in begin.labels.iter().take(MAX_OFFERED_LABELS) {
         txn.label(key, value);
     }
     let handle = TransactionHandle::clone(&txn);

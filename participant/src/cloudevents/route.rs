@@ -7,7 +7,7 @@ use axum_core::extract::Request;
 use axum_core::response::{IntoResponse as _, Response};
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
-use http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::header::{ALLOW, CONTENT_LENGTH, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode};
 use synod_participant_core::inbox::{FORCE_ADVICE, ID_CONFLICT};
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
@@ -164,20 +164,27 @@ impl InboxRoute {
 
     async fn decode(&self, request: Request) -> Result<Delivery, Rejection> {
         let (parts, body) = request.into_parts();
-        let text = |name| parts.headers.get(name).and_then(|value| value.to_str().ok());
+        let text = |name: &str| parts.headers.get(name).and_then(|value| value.to_str().ok());
         let media_type = wire::media_type(text(CONTENT_TYPE).unwrap_or_default());
         if media_type.starts_with("application/cloudevents") && media_type != "application/cloudevents+json" {
             let reason = "send one event per request, in binary mode or as `application/cloudevents+json`";
             return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, reason.into()));
         }
+        let too_large = || {
+            (
+                StatusCode::PAYLOAD_TOO_LARGE,
+                format!("the limit is {MAX_REQUEST_BYTES} bytes"),
+            )
+        };
+        let declared_bytes = text(CONTENT_LENGTH.as_str()).and_then(|length| length.parse::<u64>().ok());
+        if declared_bytes.is_some_and(|length| length > MAX_REQUEST_BYTES as u64) {
+            return Err(too_large());
+        }
         let (mut chunks, mut body) = (body.into_data_stream(), Vec::new());
         while let Some(chunk) = chunks.next().await {
             body.extend_from_slice(&chunk.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))?);
             if body.len() > MAX_REQUEST_BYTES {
-                return Err((
-                    StatusCode::PAYLOAD_TOO_LARGE,
-                    format!("the limit is {MAX_REQUEST_BYTES} bytes"),
-                ));
+                return Err(too_large());
             }
         }
         let headers = parts

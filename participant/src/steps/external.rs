@@ -44,7 +44,9 @@ impl TryRequest {
             output: output.as_ref(),
             headers: self.headers.clone(),
         };
-        checked_body(&self.step, serde_json::to_string(&body))
+        let mut values = std::iter::once(&*self.input).chain(output);
+        let checked = values.try_for_each(|value| json::check_depth(value.get()));
+        checked_body(&self.step, checked.and_then(|()| serde_json::to_string(&body)))
     }
 }
 

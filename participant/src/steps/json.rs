@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::StepId;
 
-/// Maximum depth of the arrays and objects in a barrier's input. It is also the most that `serde_json` decodes.
+/// Maximum depth of the arrays and objects in a step's input or output. It is also the most that `serde_json` decodes.
 const MAX_DEPTH: usize = 128;
 
 /// Encodes a value, and verifies that decoding restores it. When it is needed, it would be too late to fail.
@@ -37,18 +37,23 @@ pub(super) fn digest<I: Serialize + DeserializeOwned + PartialEq>(id: StepId, in
 
 /// Like [`digest`], for an input that is encoded already.
 pub(super) fn digest_json(id: StepId, json: &str) -> Result<Bytes> {
-    if exceeds_max_depth(json) {
-        return Err(Error::custom(format!(
-            "it is nested more than {MAX_DEPTH} levels deep"
-        )));
-    }
+    check_depth(json)?;
     // The id is a salt: the table does not show which steps had the same input.
     let mut hasher = Sha256::new_with_prefix(format!("{id} "));
     hash_sorted(&mut hasher, json)?;
     Ok(hasher.finalize().to_vec().into())
 }
 
-/// Scans valid JSON once. Hashing it recurses, and parses it again at each level.
+/// Fails if valid JSON is nested too deeply. Hashing it recurses, and so do the parsers of the SDKs.
+pub(super) fn check_depth(json: &str) -> Result<()> {
+    match exceeds_max_depth(json) {
+        true => Err(Error::custom(format!(
+            "it is nested more than {MAX_DEPTH} levels deep"
+        ))),
+        false => Ok(()),
+    }
+}
+
 fn exceeds_max_depth(json: &str) -> bool {
     let (mut bytes, mut depth, mut is_in_string) = (json.bytes(), 0_usize, false);
     while let Some(byte) = bytes.next() {

@@ -1,6 +1,8 @@
 //! Removes the values in a request's path and in a database's error from the text of a timeline. Every operator can read a
 //! timeline, and the console stores it. The application's own words stay.
 
+use std::collections::BTreeSet;
+
 use synod_proto::text::redact_urls;
 
 use crate::error::text::{DATABASE_ERROR, DATABASE_ERROR_CODE};
@@ -38,7 +40,7 @@ pub(super) fn call_name(origin: &str, route: &str) -> String {
 
 /// Returns the text without the paths of its HTTP URLs, without the `paths` of the scope's calls, which some clients quote
 /// alone, and without a database's own message.
-pub(super) fn redact(text: &str, paths: &[&str]) -> String {
+pub(super) fn redact(text: &str, paths: &BTreeSet<&str>) -> String {
     let text = redact_urls(without_database_message(text));
     let words = text.split_inclusive(char::is_whitespace);
     words.map(|word| redact_word(word, paths)).collect()
@@ -59,7 +61,7 @@ fn without_database_message(text: &str) -> &str {
     }
 }
 
-fn redact_word(word: &str, paths: &[&str]) -> String {
+fn redact_word(word: &str, paths: &BTreeSet<&str>) -> String {
     let content = word.trim_end_matches(|c: char| c.is_whitespace() || "\"'`),.:;>]".contains(c));
     let suffix = &word[content.len()..];
     let is_url = content.contains("http://") || content.contains("https://");
@@ -68,7 +70,7 @@ fn redact_word(word: &str, paths: &[&str]) -> String {
         true => Some(CallTarget::parse(content).origin.len()).filter(|&end| end < content.len()),
         false => content.find('/').filter(|&start| {
             let path = content[start..].split('?').next().unwrap_or_default();
-            paths.contains(&path)
+            paths.contains(path)
         }),
     };
     match path_start.filter(|_| !is_link_to_manual) {
@@ -114,7 +116,7 @@ mod tests {
                 "error returned from database",
             ),
         ] {
-            assert_eq!(redact(text, &["/cards/4111"]), expected);
+            assert_eq!(redact(text, &["/cards/4111"].into()), expected);
         }
     }
 

@@ -240,10 +240,7 @@ impl ReportRecorder {
     }
 
     fn redact(&self, text: &str) -> String {
-        redact(
-            text,
-            &Vec::from_iter(self.call_paths.values().map(String::as_str)),
-        )
+        redact(text, &self.call_paths.values().map(String::as_str).collect())
     }
 
     fn elapsed_us(&self) -> u32 {

@@ -9,6 +9,7 @@ mod dev;
 mod durability;
 mod fleet;
 mod history;
+mod limits;
 mod logins;
 mod operation;
 mod ordinary_programs;
