@@ -173,7 +173,7 @@ func (s *scope) describe(err error) *appError {
 		}
 	}
 	class := s.classify(err)
-	described := &appError{Message: summarize(err, class.Code), Permanent: errors.Is(err, ErrPermanent)}
+	described := &appError{Message: s.summarize(err, class.Code), Permanent: errors.Is(err, ErrPermanent)}
 	// These rule out a retry, whichever errors accompany them.
 	isBug := errors.Is(err, ErrUsage) || errors.Is(err, ErrOverlap)
 	if described.Permanent || isBug || errors.Is(err, ErrInDoubt) {
@@ -184,7 +184,7 @@ func (s *scope) describe(err error) *appError {
 	if described.Code = class.Code; described.Code != "" {
 		// The agent needs the database's message to classify the error, and hides it because of the code.
 		described.Message = firstLine(err.Error())
-		described.OwnMessage = ownMessage(err)
+		described.OwnMessage, _ = s.ownMessage(err)
 	}
 	described.Table, described.Constraint = namesIn(err)
 	var network *net.OpError

@@ -39,17 +39,53 @@ func PublicMessage(err error) string {
 var databaseErrorText = regexp.MustCompile(`(?s)\p{Lu}{4,}: .*\(SQLSTATE (\w{5})\)|\bError (\d{4})(?: \(\w{5}\))?: |\bpq: `)
 
 // summarize returns an error's text with the code of a database's error in place of its message, which may quote parameters.
-func summarize(err error, code string) string {
-	match := databaseErrorText.FindStringSubmatch(err.Error())
-	if match == nil {
-		return firstLine(err.Error())
+func (s *scope) summarize(err error, code string) string {
+	own, quotesDatabase := s.ownMessage(err)
+	if !quotesDatabase {
+		return own
 	}
-	return strings.TrimSpace(ownMessage(err) + "database error " + cmp.Or(code, match[1], match[2]))
+	if match := databaseErrorText.FindStringSubmatch(err.Error()); match != nil {
+		code = cmp.Or(code, match[1], match[2])
+	}
+	return strings.TrimSpace(own + "database error " + code)
 }
 
 // ownMessage returns an error's text up to where it quotes a database's.
-func ownMessage(err error) string {
-	return firstLine(databaseErrorText.Split(err.Error(), 2)[0])
+func (s *scope) ownMessage(err error) (own string, quotesDatabase bool) {
+	text := err.Error()
+	end := len(text)
+	if match := databaseErrorText.FindStringIndex(text); match != nil {
+		end = match[0]
+	}
+	for _, cause := range s.databaseErrorsIn(err) {
+		if start := strings.Index(text, cause.Error()); start >= 0 {
+			end = min(end, start)
+		} else if !databaseErrorText.MatchString(cause.Error()) {
+			// An unknown driver's own wrapper may have reworded the text.
+			end = 0
+		}
+	}
+	return firstLine(text[:end]), end < len(text)
+}
+
+// databaseErrorsIn returns the innermost errors of a tree that have a database's code. These are a driver's own.
+func (s *scope) databaseErrorsIn(err error) (found []error) {
+	var parts []error
+	switch wrapper := err.(type) {
+	case nil:
+		return nil
+	case interface{ Unwrap() error }:
+		parts = []error{wrapper.Unwrap()}
+	case interface{ Unwrap() []error }:
+		parts = wrapper.Unwrap()
+	}
+	for _, part := range parts {
+		found = append(found, s.databaseErrorsIn(part)...)
+	}
+	if len(found) == 0 && s.classify(err).Code != "" {
+		return []error{err}
+	}
+	return found
 }
 
 // firstLine omits the other lines, which may hold SQL parameters.

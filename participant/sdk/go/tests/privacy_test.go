@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -13,8 +14,12 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"regexp"
+	"strings"
 	"testing"
 
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/stdlib"
 	"github.com/labstack/echo/v4"
 
 	"synod-tests/internal"
@@ -39,6 +44,76 @@ func TestDatabaseErrorHasItsCodeAndNamesAndTheApplicationsWords(t *testing.T) {
 			f.expectJSON([]any{described["own_message"], described["code"], described["table"], described["constraint"]}, expected)
 		}
 	}
+}
+
+// otherDriver is pgx with errors of its own type and text, which only its dialect knows.
+type otherDriver struct{ driver.Connector }
+
+type otherConn struct{ *stdlib.Conn }
+
+type otherError struct{ code, detail string }
+
+func (e *otherError) Error() string { return "the server said " + e.detail }
+
+// rewordedError quotes the driver's error in another form.
+type rewordedError struct{ cause error }
+
+func (e rewordedError) Error() string { return strings.ToUpper(e.cause.Error()) }
+
+func (e rewordedError) Unwrap() error { return e.cause }
+
+func (d otherDriver) Connect(ctx context.Context) (driver.Conn, error) {
+	conn, err := d.Connector.Connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return otherConn{conn.(*stdlib.Conn)}, nil
+}
+
+func (c otherConn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
+	result, err := c.Conn.ExecContext(ctx, query, args)
+	var server *pgconn.PgError
+	if errors.As(err, &server) {
+		return nil, &otherError{server.Code, server.Detail}
+	}
+	return result, err
+}
+
+func classifyOtherError(err error) synod.ErrorClass {
+	var other *otherError
+	if errors.As(err, &other) {
+		return synod.ErrorClass{Code: other.code}
+	}
+	return synod.ErrorClass{}
+}
+
+func TestErrorOfAnotherDriverIsCutAtItsOwnText(t *testing.T) {
+	f := newRecordingFixture(t, "pgx")
+	connector := otherDriver{stdlib.GetConnector(*internal.Must(pgx.ParseConfig(internal.DSN(urls[f.engine]))))}
+	dialect := synodsql.Dialect{Engine: synod.Postgres, Classify: classifyOtherError}
+	f.pool = internal.Must(synodsql.RegisterConnector(connector, dialect, string(f.engine)))
+	defer f.pool.Close()
+	fail := func(wrap func(error) error) message {
+		f.transact(func(ctx context.Context, db *sql.DB) error {
+			f.expectSuccess(insert(ctx, db, cardNumber))
+			return wrap(insert(ctx, db, cardNumber))
+		})
+		return f.latest("end")["error"].(message)
+	}
+	for _, format := range []string{"cannot pay: %w", "cannot pay: %v"} {
+		described := fail(func(err error) error { return fmt.Errorf(format, err) })
+		f.expectJSON([]any{described["own_message"], described["code"]}, `["cannot pay: ","23505"]`)
+
+		described = fail(func(err error) error { return errors.Join(fmt.Errorf(format, err), synod.ErrPermanent) })
+		f.expectJSON(described, `{"message":"cannot pay: database error 23505","permanent":true}`)
+	}
+
+	// This error is not the latest statement's.
+	described := fail(func(error) error { return fmt.Errorf("cannot pay: %w", &otherError{"22003", cardNumber}) })
+	f.expectJSON([]any{described["own_message"], described["code"]}, `["cannot pay: ","22003"]`)
+
+	described = fail(func(err error) error { return errors.Join(rewordedError{err}, synod.ErrPermanent) })
+	f.expectJSON(described, `{"message":"database error 23505","permanent":true}`)
 }
 
 func TestDatabaseErrorWithoutACodeHasNoText(t *testing.T) {
