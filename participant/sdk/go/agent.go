@@ -17,7 +17,6 @@ import (
 	"io"
 	mathrand "math/rand/v2"
 	"net"
-	"net/url"
 	"os"
 	"path/filepath"
 	"strings"
@@ -203,11 +202,14 @@ func (c *Client) release(ch *channel) {
 }
 
 func (c *Client) connect(ctx context.Context) (*channel, error) {
-	addresses := strings.Split(c.config.Agent, ",")
+	addresses, err := parseAddresses(c.config.Agent, c.agentSetting)
+	if err != nil {
+		return nil, err
+	}
 	var problems []string
 	first := c.failureCount.Load()
 	for offset := range uint64(len(addresses)) {
-		ch, err := c.dial(ctx, strings.TrimSpace(addresses[(first+offset)%uint64(len(addresses))]))
+		ch, err := c.dial(ctx, addresses[(first+offset)%uint64(len(addresses))])
 		if ctx.Err() != nil && err != nil {
 			return nil, context.Cause(ctx)
 		} else if !isLost(err) {
@@ -220,27 +222,23 @@ func (c *Client) connect(ctx context.Context) (*channel, error) {
 		"; see https://synod.example/blob/main/coordinator/docs/develop/go/running.md#connecting-to-the-agent")
 }
 
-func (c *Client) dial(ctx context.Context, address string) (*channel, error) {
+func (c *Client) dial(ctx context.Context, address agentAddress) (*channel, error) {
 	var conn net.Conn
+	var err error
 	dialer := &net.Dialer{Timeout: agentTimeout}
-	target, err := url.Parse(address)
 	switch {
-	case strings.ContainsAny(address, "?#"):
-		return nil, misuse("the agent's address takes no parameters; for TLS, use tls://HOST:PORT")
-	case err == nil && target.Scheme == "unix":
-		conn, err = dialer.DialContext(ctx, "unix", target.Path)
-	case err == nil && target.Scheme == "tcp" && target.User.Username() != "":
-		conn, err = dialer.DialContext(ctx, "tcp", target.Host)
-	case err == nil && target.Scheme == "tls" && (c.config.TLS != nil || os.Getenv("SYNOD_TLS_DIR") != ""):
-		conn, err = c.dialTLS(ctx, dialer, target.Host)
+	case address.scheme != "tls":
+		conn, err = dialer.DialContext(ctx, address.scheme, address.target)
+	case c.config.TLS != nil || readVariable("SYNOD_TLS_DIR") != "":
+		conn, err = c.dialTLS(ctx, dialer, address.target)
 	default:
-		return nil, misuse("the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT, or tls://HOST:PORT with SYNOD_TLS_DIR or Config.TLS")
+		return nil, misuse("a tls:// address needs SYNOD_TLS_DIR or Config.TLS")
 	}
 	if err != nil {
 		return nil, lost(err)
 	}
 	ch := &channel{Conn: conn, lines: bufio.NewReader(conn)}
-	if err := ch.handshake(ctx, target.User.Username()); err != nil {
+	if err := ch.handshake(ctx, address.token); err != nil {
 		ch.Close()
 		return nil, err
 	}
@@ -250,7 +248,7 @@ func (c *Client) dial(ctx context.Context, address string) (*channel, error) {
 func (c *Client) dialTLS(ctx context.Context, dialer *net.Dialer, address string) (net.Conn, error) {
 	config := c.config.TLS
 	if config == nil {
-		directory := os.Getenv("SYNOD_TLS_DIR")
+		directory := readVariable("SYNOD_TLS_DIR")
 		certificate, err := tls.LoadX509KeyPair(filepath.Join(directory, "tls.crt"), filepath.Join(directory, "tls.key"))
 		if err != nil {
 			return nil, err

@@ -17,7 +17,6 @@ import (
 	"context"
 	"crypto/tls"
 	"log/slog"
-	"os"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -40,7 +39,9 @@ type Config struct {
 // Client is a service's connection to its agent. One per process is enough, and it is safe for concurrent use.
 type Client struct {
 	config Config
-	idle   chan *channel
+	// Where the agent's addresses came from.
+	agentSetting string
+	idle         chan *channel
 	// Selects the address to try first.
 	failureCount atomic.Uint64
 	hookSlots    hookSlots
@@ -62,9 +63,17 @@ func New(config Config) *Client {
 }
 
 func newClient(config Config) *Client {
-	config.Agent = cmp.Or(config.Agent, os.Getenv("SYNOD_AGENT"), "unix:///run/synod/agent.sock")
+	agentSetting := "Config.Agent"
+	if config.Agent == "" {
+		config.Agent, agentSetting = cmp.Or(readVariable("SYNOD_AGENT"), defaultAgent), "SYNOD_AGENT"
+	}
 	config.Logger = cmp.Or(config.Logger, slog.Default())
-	return &Client{config: config, idle: make(chan *channel, maxIdleChannels), hintChannel: make(chan *channel, 1)}
+	return &Client{
+		config:       config,
+		agentSetting: agentSetting,
+		idle:         make(chan *channel, maxIdleChannels),
+		hintChannel:  make(chan *channel, 1),
+	}
 }
 
 // Close closes the idle connections to the agent.

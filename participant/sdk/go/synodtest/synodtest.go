@@ -74,7 +74,8 @@ type Dev struct {
 // Run runs `synod dev` on free ports, for example in TestMain. Each database is a URL, or NAME=URL. Without one, it also runs
 // a temporary PostgreSQL server. The binary is SYNOD_BINARY, or synod in the path.
 func Run(log io.Writer, databases ...string) (_ *Dev, err error) {
-	process := exec.Command(cmp.Or(os.Getenv("SYNOD_BINARY"), "synod"), "dev", "--ports=0,0,0", "--listen=127.0.0.1:0")
+	binary := cmp.Or(strings.TrimSpace(os.Getenv("SYNOD_BINARY")), "synod")
+	process := exec.Command(binary, "dev", "--ports=0,0,0", "--listen=127.0.0.1:0")
 	secrets, err := os.MkdirTemp("", "synodtest")
 	if err != nil {
 		return nil, err

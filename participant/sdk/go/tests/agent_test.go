@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -36,6 +37,19 @@ func TestAgentMustProveThatItKnowsTheToken(t *testing.T) {
 
 func TestAddressWithParametersIsRejected(t *testing.T) {
 	expectFailure(t, synod.Config{Agent: "tcp://token@127.0.0.1:1?tls=true"}, "for TLS, use tls://")
+}
+
+func TestRequestFarBeyondTheLimitIsNamedAndNotRetried(t *testing.T) {
+	f := newFixture(t, "pgx")
+	attemptCount := 0
+	_, err := f.client.TransactWith(context.Background(), synod.Options{}, func(ctx context.Context) error {
+		attemptCount++
+		_, err := synod.Lock(ctx, strings.Repeat("x", 32<<20))
+		return err
+	})
+	if attemptCount != 1 || errors.Is(err, synod.ErrRetryable) || !strings.Contains(fmt.Sprint(err), "at most 2097152 bytes") {
+		t.Errorf("got %v after %d attempts", err, attemptCount)
+	}
 }
 
 func TestTLSAdmitsOnlyTheAgentsOwnIdentity(t *testing.T) {

@@ -62,6 +62,20 @@ def test_address_with_parameters_is_rejected():
         pass
 
 
+def test_request_far_beyond_the_limit_is_named_and_not_retried(synod_agent):
+    attempts = []
+
+    @synod.Client().transactional
+    def work():
+        attempts.append(None)
+        synod.Transaction.current().lock("x" * (32 << 20))
+
+    with pytest.raises(synod.AbortedError, match="at most 2097152 bytes") as raised:
+        work()
+    assert len(attempts) == 1
+    assert not isinstance(raised.value, synod.RetryableError)
+
+
 def test_agent_must_prove_that_it_knows_the_token(monkeypatch):
     monkeypatch.setattr("secrets.token_hex", lambda _: VECTOR["sdk_nonce"])
     received = []

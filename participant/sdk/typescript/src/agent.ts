@@ -6,6 +6,7 @@ import net from 'node:net';
 import { join } from 'node:path';
 import tls from 'node:tls';
 import { AgentLostError, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
+import { type Address, parseAddresses, variable } from './settings.ts';
 import { standIn } from './stand-in.ts';
 
 const version = 5;
@@ -215,7 +216,7 @@ export class Agent {
   }
 
   get address(): string {
-    return this.#options.address ?? process.env.SYNOD_AGENT ?? defaultAddress;
+    return this.#options.address || (variable('SYNOD_AGENT') ?? defaultAddress);
   }
 
   /** Returns another pool for the current address, whose requests do not keep the process alive. */
@@ -252,20 +253,22 @@ export class Agent {
   }
 
   async #connect(): Promise<Channel> {
-    const urls = this.address.split(',');
+    const setting = this.#options.address ? 'the option `address`' : 'SYNOD_AGENT';
+    const addresses = parseAddresses(this.address, setting);
     const first = this.#failureCount;
     const problems: string[] = [];
-    for (let number = first; number < first + urls.length; number++) {
-      const url = URL.parse(urls[number % urls.length]?.trim() ?? '');
-      const channel = new SocketChannel(this.#dial(url), this.#isBackground);
+    for (let number = first; number < first + addresses.length; number++) {
+      const address = addresses[number % addresses.length] as Address;
+      const channel = new SocketChannel(this.#dial(address), this.#isBackground);
       try {
-        await handshake(channel, decodeURIComponent(url?.username ?? ''));
+        await handshake(channel, address.scheme === 'tcp' ? address.token : '');
         this.#failureCount = number;
         return channel;
       } catch (error) {
         channel.close();
         if (!(error instanceof AgentLostError)) throw error;
-        problems.push(`${url?.host || url?.pathname}: ${error.message}`);
+        const target = address.scheme === 'unix' ? address.path : `${address.host}:${address.port}`;
+        problems.push(`${target}: ${error.message}`);
       }
     }
     throw new AgentLostError(
@@ -274,17 +277,11 @@ export class Agent {
     );
   }
 
-  #dial(url: URL | null): net.Socket {
-    if (url?.search || url?.hash)
-      throw new UsageError("the agent's address takes no parameters; for TLS, use tls://HOST:PORT");
-    const target = { host: url?.hostname.replace(/^\[|]$/g, ''), port: Number(url?.port) };
-    if (url?.protocol === 'unix:') return net.connect(decodeURIComponent(url.pathname));
-    if (url?.protocol === 'tcp:' && url.username && url.port) return net.connect(target);
-    if (url?.protocol === 'tls:' && url.port)
-      return tls.connect({ ...target, ...(this.#options.tls ?? this.#reloadTls()) });
-    throw new UsageError(
-      "the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT or tls://HOST:PORT",
-    );
+  #dial(address: Address): net.Socket {
+    if (address.scheme === 'unix') return net.connect(address.path);
+    const target = { host: address.host, port: address.port };
+    if (address.scheme === 'tcp') return net.connect(target);
+    return tls.connect({ ...target, ...(this.#options.tls ?? this.#reloadTls()) });
   }
 
   #reloadTls(): tls.ConnectionOptions {
@@ -315,7 +312,7 @@ async function handshake(channel: Channel, token: string): Promise<void> {
 }
 
 function readTls(): tls.ConnectionOptions {
-  const directory = process.env.SYNOD_TLS_DIR;
+  const directory = variable('SYNOD_TLS_DIR');
   if (!directory) throw new UsageError('a tls:// address needs SYNOD_TLS_DIR, or the option `tls`');
   const read = (name: string) => readFileSync(join(directory, name));
   return { ca: read('ca.crt'), cert: read('tls.crt'), key: read('tls.key') };

@@ -38,7 +38,8 @@ export async function startDevAgent(...databases: string[]): Promise<DevAgent> {
   }
   const databaseArgs = isTemporary ? ['--postgres'] : databases.map((url) => `--database=${url}`);
   const args = ['dev', '--ports=0,0,0', '--listen=127.0.0.1:0', ...databaseArgs];
-  const child = spawn(process.env.SYNOD_BINARY ?? 'synod', args, { stdio: ['ignore', 'pipe', 'inherit'] });
+  const binary = process.env.SYNOD_BINARY?.trim() || 'synod';
+  const child = spawn(binary, args, { stdio: ['ignore', 'pipe', 'inherit'] });
   await once(child, 'spawn').catch((error) => {
     throw new SynodError(`cannot run \`synod dev\`; install it, or set SYNOD_BINARY to its path (${error})`);
   });

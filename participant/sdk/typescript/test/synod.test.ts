@@ -55,6 +55,16 @@ test('an address with parameters is rejected', async () => {
   await assert.rejects(new Synod({ address }).transaction(Object), /for TLS, use tls:/);
 });
 
+test('a request far beyond the limit is named, and not retried', async () => {
+  let attemptCount = 0;
+  const work = (txn: Transaction) => {
+    attemptCount++;
+    return txn.lock('x'.repeat(32 << 20));
+  };
+  await assert.rejects(synod.transaction(work), /at most 2097152 bytes/);
+  assert.equal(attemptCount, 1);
+});
+
 test('each side must know the token', async (t) => {
   const wrong = new Synod({ address: postgres.agent.replace('//', '//x') });
   await assert.rejects(wrong.transaction(Object), /wrong token/);

@@ -3,16 +3,16 @@
 import hmac
 import io
 import json
-import os
 import secrets
 import ssl
 from collections import deque
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote, urlsplit
 
 from ._errors import RetryableError, UsageError, from_reply, in_doubt_from_reply
 from ._io import Endpoint, Runtime, Stream
+from ._settings import parse_addresses, variable
 from ._stand_in import stand_in
 
 VERSION = 5
@@ -119,7 +119,7 @@ class Agent:
 
     @property
     def address(self) -> str:
-        return self._address or os.environ.get("SYNOD_AGENT") or DEFAULT_ADDRESS
+        return self._address or variable("SYNOD_AGENT") or DEFAULT_ADDRESS
 
     async def open(self, op: str, timeout: float, /, **fields: Any) -> tuple[Channel, Reply]:
         """Send a request that is safe to repeat, and return its channel for the rest of the scope."""
@@ -162,10 +162,10 @@ class Agent:
         return channel
 
     async def _connect(self) -> Channel:
-        urls = self.address.split(",")
+        endpoints = parse_addresses(self.address, "the client's argument" if self._address else "SYNOD_AGENT")
         first, problems = self._failure_count, []
-        for number in range(first, first + len(urls)):
-            endpoint = self._parse(urls[number % len(urls)].strip())
+        for number in range(first, first + len(endpoints)):
+            endpoint = self._with_tls(endpoints[number % len(endpoints)])
             try:
                 channel = Channel(await self.runtime.connect(endpoint, TIMEOUT))
                 await _handshake(channel, endpoint.token)
@@ -181,17 +181,10 @@ class Agent:
             "https://synod.example/blob/main/coordinator/docs/develop/python/running.md#reaching-the-agent"
         )
 
-    def _parse(self, url: str) -> Endpoint:
-        if "?" in url or "#" in url:
-            raise UsageError("the agent's address takes no parameters; for TLS, use tls://HOST:PORT")
-        parts = urlsplit(url)
-        if parts.scheme == "unix":
-            return Endpoint(path=parts.path)
-        if parts.scheme == "tcp" and parts.username and parts.port:
-            return Endpoint(host=parts.hostname, port=parts.port, token=unquote(parts.username))
-        if parts.scheme == "tls" and parts.port:
-            return Endpoint(host=parts.hostname, port=parts.port, tls=self.tls or self._reload_tls())
-        raise UsageError("the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT or tls://HOST:PORT")
+    def _with_tls(self, endpoint: Endpoint) -> Endpoint:
+        if endpoint.path or endpoint.token:
+            return endpoint
+        return replace(endpoint, tls=self.tls or self._reload_tls())
 
     def _reload_tls(self) -> ssl.SSLContext:
         try:
@@ -222,7 +215,7 @@ async def _handshake(channel: Channel, token: str | None) -> None:
 
 
 def _tls_from_environment() -> ssl.SSLContext:
-    if not (directory := os.environ.get("SYNOD_TLS_DIR")):
+    if not (directory := variable("SYNOD_TLS_DIR")):
         raise UsageError("a tls:// address needs SYNOD_TLS_DIR, or the client's `tls` argument")
     context = ssl.create_default_context(cafile=Path(directory, "ca.crt"))
     context.load_cert_chain(Path(directory, "tls.crt"), Path(directory, "tls.key"))

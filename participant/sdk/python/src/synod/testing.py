@@ -15,6 +15,7 @@ from ._errors import SynodError, UsageError
 from ._incoming import CONTEXT_HEADER
 from ._io import Blocking, run
 from ._scope import END_GRACE
+from ._settings import variable
 from ._stand_in import stand_in
 from ._test_mode import TestMode
 from ._transaction import VOTES_HEADER
@@ -36,7 +37,7 @@ def dev_agent(*databases: str) -> Iterator[str]:
             "DATABASE_URL is set, so code that has already read it would use that database instead of the temporary "
             "one; unset it, or name the database for the tests"
         )
-    binary = os.environ.get("SYNOD_BINARY", "synod")
+    binary = variable("SYNOD_BINARY") or "synod"
     if shutil.which(binary) is None:
         raise SynodError(f"cannot find `{binary}`; install it, or set SYNOD_BINARY to its path")
     command = [binary, "dev", "--ports=0,0,0", "--listen=127.0.0.1:0"]

@@ -6,6 +6,7 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.awaitility.Awaitility.await;
 
 import example.synod.Synod;
+import example.synod.Transaction;
 import example.synod.TransactionOptions;
 import example.synod.junit.SynodExtension;
 import example.synod.spring.SynodAutoConfiguration;
@@ -22,6 +23,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.Executors;
+import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.io.TempDir;
@@ -62,6 +64,18 @@ class AgentTest {
         } finally {
             thread.shutdown();
         }
+    }
+
+    @Test
+    void requestFarBeyondTheLimitIsNamedAndNotRetried() {
+        var attemptCount = new AtomicInteger();
+        Synod client = Synod.builder().build();
+        assertThatThrownBy(() -> client.transaction(() -> {
+                    attemptCount.incrementAndGet();
+                    return Transaction.current().orElseThrow().lock("x".repeat(16 << 20));
+                }))
+                .hasMessageContaining("at most 2097152 bytes");
+        assertThat(attemptCount).hasValue(1);
     }
 
     @Test

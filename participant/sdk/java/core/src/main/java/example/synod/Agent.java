@@ -5,7 +5,6 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import example.synod.Channel.AgentLostException;
 import java.io.IOException;
 import java.net.InetSocketAddress;
-import java.net.URI;
 import java.net.UnixDomainSocketAddress;
 import java.nio.channels.Channels;
 import java.nio.channels.SocketChannel;
@@ -30,7 +29,7 @@ final class Agent {
     private static final long RESOLVE_TIMEOUT_MS = 30_000;
     private static final long RESOLVE_DELAY_MS = 100;
 
-    private final List<URI> addresses = new ArrayList<>();
+    private final List<AgentAddress> addresses;
     private final Supplier<SSLContext> tls;
     private final LinkedBlockingDeque<Channel> idle = new LinkedBlockingDeque<>(MAX_IDLE_CHANNELS);
     /** Selects the address to try first. A lost update only repeats a failover. */
@@ -38,19 +37,13 @@ final class Agent {
 
     record Opening(Channel channel, Reply reply) {}
 
-    Agent(String urls, Supplier<SSLContext> tls) {
-        this.tls = tls;
-        for (String url : urls.split(",")) {
-            if (url.contains("?") || url.contains("#")) {
-                throw new UsageException("the agent's address takes no parameters; for TLS, use tls://HOST:PORT");
-            }
-            // The message of a parser's error would show the token.
-            if (!url.trim().matches("unix:///\\S+|tcp://\\S+@\\S+:\\d+" + (tls == null ? "" : "|tls://\\S+:\\d+"))) {
-                throw new UsageException("the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT, "
-                        + "or tls://HOST:PORT with an SSL context");
-            }
-            addresses.add(URI.create(url.trim()));
+    Agent(List<AgentAddress> addresses, Supplier<SSLContext> tls) {
+        if (tls == null
+                && addresses.stream().anyMatch(address -> address.scheme().equals("tls"))) {
+            throw new UsageException("a tls:// address needs an SSL context");
         }
+        this.addresses = addresses;
+        this.tls = tls;
     }
 
     /** Sends a request that is safe to repeat, and returns its channel for the rest of the scope. */
@@ -108,7 +101,7 @@ final class Agent {
         List<String> problems = new ArrayList<>();
         for (int start = first, count = 0; count < addresses.size(); count++) {
             int index = (start + count) % addresses.size();
-            URI address = addresses.get(index);
+            AgentAddress address = addresses.get(index);
             // A pending interrupt would close the socket, so that an interrupted commit could not be resolved.
             boolean wasInterrupted = Thread.interrupted();
             try {
@@ -116,8 +109,7 @@ final class Agent {
                 first = index;
                 return channel;
             } catch (IOException | AgentLostException error) {
-                problems.add((address.getHost() == null ? address.getPath() : address.getHost()) + ": "
-                        + error.getMessage());
+                problems.add(address + ": " + error.getMessage());
             } finally {
                 if (wasInterrupted) Thread.currentThread().interrupt();
             }
@@ -128,28 +120,28 @@ final class Agent {
                 null);
     }
 
-    private Channel dial(URI address) throws IOException {
-        boolean isLocal = address.getScheme().equals("unix");
+    private Channel dial(AgentAddress address) throws IOException {
+        boolean isLocal = address.scheme().equals("unix");
         SocketChannel socket =
-                isLocal ? SocketChannel.open(UnixDomainSocketAddress.of(address.getPath())) : SocketChannel.open();
+                isLocal ? SocketChannel.open(UnixDomainSocketAddress.of(address.target())) : SocketChannel.open();
         try {
             if (!isLocal) {
                 socket.socket().setTcpNoDelay(true);
                 socket.socket()
-                        .connect(new InetSocketAddress(address.getHost(), address.getPort()), (int) Channel.TIMEOUT_MS);
+                        .connect(new InetSocketAddress(address.target(), address.port()), (int) Channel.TIMEOUT_MS);
             }
             Channel channel =
                     new RemoteChannel(socket, Channels.newInputStream(socket), Channels.newOutputStream(socket));
-            if (address.getScheme().equals("tls")) {
+            if (address.scheme().equals("tls")) {
                 var secure = (SSLSocket) tls.get()
                         .getSocketFactory()
-                        .createSocket(socket.socket(), address.getHost(), address.getPort(), true);
+                        .createSocket(socket.socket(), address.target(), address.port(), true);
                 SSLParameters parameters = secure.getSSLParameters();
                 parameters.setEndpointIdentificationAlgorithm("HTTPS");
                 secure.setSSLParameters(parameters);
                 channel = new RemoteChannel(socket, secure.getInputStream(), secure.getOutputStream());
             }
-            handshake(channel, address.getUserInfo());
+            handshake(channel, address.token());
             return channel;
         } catch (IOException | RuntimeException error) {
             socket.close();

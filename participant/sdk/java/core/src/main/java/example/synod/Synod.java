@@ -43,8 +43,7 @@ public final class Synod implements AutoCloseable {
 
     /** Configures a {@link Synod}. Every setting is optional. */
     public static final class Builder {
-        private String agent = System.getProperty(
-                "synod.agent", System.getenv().getOrDefault("SYNOD_AGENT", "unix:///run/synod/agent.sock"));
+        private String agent = System.getProperty("synod.agent", "");
         private Supplier<SSLContext> tls;
         private String schema = "synod";
         private JsonCodec json = JsonCodec.standard();
@@ -108,16 +107,23 @@ public final class Synod implements AutoCloseable {
         public Synod build() {
             return new Synod(this);
         }
+
+        private List<AgentAddress> addresses() {
+            if (agent != null && !agent.isBlank()) return AgentAddress.parseAll(agent, "the setting synod.agent");
+            String variable = Variables.get(System.getenv(), "SYNOD_AGENT");
+            return AgentAddress.parseAll(variable.isEmpty() ? "unix:///run/synod/agent.sock" : variable, "SYNOD_AGENT");
+        }
     }
 
     private Synod(Builder builder) {
-        agent = new Agent(builder.agent, builder.tls);
+        List<AgentAddress> addresses = builder.addresses();
+        agent = new Agent(addresses, builder.tls);
         hookRunner = new HookRunner(agent);
         listener = builder.listener;
         framework = builder.framework;
         json = builder.json;
         disabledBy = builder.disabledBy;
-        publisher = new Publisher(builder.schema, json, new Hints(new Agent(builder.agent, builder.tls)));
+        publisher = new Publisher(builder.schema, json, new Hints(new Agent(addresses, builder.tls)));
     }
 
     /** Returns a builder. */

@@ -23,7 +23,10 @@ public final class SynodExtension implements BeforeAllCallback, TestInstancePreC
     private static final String EXPORT_JDBC_URL = "export JDBC_DATABASE_URL=";
 
     private final List<String> command = new ArrayList<>(List.of(
-            System.getenv().getOrDefault("SYNOD_BINARY", "synod"), "dev", "--ports=0,0,0", "--listen=127.0.0.1:0"));
+            System.getenv().getOrDefault("SYNOD_BINARY", "synod").strip(),
+            "dev",
+            "--ports=0,0,0",
+            "--listen=127.0.0.1:0"));
     private volatile DevAgent agent;
 
     /**

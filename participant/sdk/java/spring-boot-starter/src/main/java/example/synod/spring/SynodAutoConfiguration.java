@@ -134,11 +134,16 @@ public final class SynodAutoConfiguration {
     /** An application that declares its own {@link Synod} starts from this. */
     @Bean
     Synod.Builder synodBuilder(
-            SynodProperties properties, ObjectProvider<SslBundles> bundles, JsonCodec json, ScopeListener listener) {
+            SynodProperties properties,
+            Environment environment,
+            ObjectProvider<SslBundles> bundles,
+            JsonCodec json,
+            ScopeListener listener) {
         if (!properties.enabled()) return Synod.builder().disabledBy("synod.enabled=false");
-        return Synod.builder()
-                .agent(properties.agent())
-                .tls(properties.sslBundle() == null ? null : tls(bundles.getObject(), properties.sslBundle()))
+        Synod.Builder builder = Synod.builder();
+        // Otherwise the builder's default applies, which also finds a variable whose name has a byte order mark.
+        if (environment.containsProperty("synod.agent")) builder.agent(properties.agent());
+        return builder.tls(properties.sslBundle() == null ? null : tls(bundles.getObject(), properties.sslBundle()))
                 .schema(properties.schema())
                 .json(json)
                 .framework(new SpringFramework())
