@@ -72,6 +72,8 @@
 mod apply;
 mod external;
 mod intake;
+#[cfg(feature = "kafka")]
+mod source_facts;
 #[doc(hidden)]
 pub mod store;
 mod transaction;
@@ -115,6 +117,8 @@ pub use transaction::HandlerTransaction;
 #[cfg(feature = "agent")]
 pub(crate) use apply::{SHARED_TRANSACTION_TIMEOUT, database_unavailable, variant};
 pub(crate) use external::ExternalHandler;
+#[cfg(feature = "kafka")]
+pub(crate) use source_facts::SourceFacts;
 pub(crate) use transaction::KEPT_TRANSACTION;
 
 /// Shorter than a consumer's default timeout.
@@ -138,6 +142,8 @@ struct InboxInner {
     topics: BTreeMap<String, TopicHandle>,
     /// Holds the parked messages.
     tables: Arc<dyn OutboxTables>,
+    #[cfg(feature = "kafka")]
+    source_facts: Arc<dyn SourceFacts>,
     /// Applies to parked messages.
     retries: RelayOptions,
     duplicate_count: Arc<AtomicU64>,
@@ -214,6 +220,18 @@ impl Inbox {
     #[cfg(feature = "kafka")]
     pub(crate) async fn group_name(&self) -> Result<String, ResourceError> {
         Ok(format!("{}-{}", self.name(), self.inner.tables.resource().await?))
+    }
+
+    /// Returns a claim on a task that one of the processes of the inbox's database runs for all.
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) fn task_lease(&self, task: &str, ttl: Duration) -> crate::task_lease::TaskLease {
+        self.inner.tables.task_lease(task, ttl)
+    }
+
+    /// Returns the facts that a source has recorded in this inbox.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn source_facts(&self) -> Arc<dyn SourceFacts> {
+        self.inner.source_facts.clone()
     }
 
     fn external(&self) -> Option<&dyn ExternalHandler> {
@@ -428,6 +446,8 @@ impl<S: InboxStore> InboxBuilder<S> {
         };
         let inner = InboxInner {
             topics: topics.collect(),
+            #[cfg(feature = "kafka")]
+            source_facts: source_facts::stored_in(self.store.clone(), self.name.clone()),
             name: self.name,
             tables,
             retries: self.retries,

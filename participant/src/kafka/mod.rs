@@ -41,6 +41,7 @@
 //! - **No silent gaps.** If retention deletes records before the group has consumed them, the source logs an error and
 //!   continues. It [stores a dead letter](crate::inbox::Intake::report_gap) that names the offsets, which raises the alert
 //!   `SynodInboxSourceGap`. In a topic with Kafka transactions, these may have held only markers and aborted records.
+//!   If the group's offsets have expired too, the dead letter names all deleted offsets, since any of them may be unconsumed.
 //!
 //! # Records
 //! Records are [CloudEvents](crate::cloudevents), whose key and value are the message's key and body. The sink repeats the

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::client::{KafkaClient, LastError, TopicError, fetch_replica_count};
-use super::gaps::{Gap, GapDetector};
+use super::gaps::GapDetector;
 use super::settings::consumer_config;
 use crate::cloudevents::SourceOptions;
 use crate::cloudevents::wire::{self, BrokerMessage};
@@ -161,22 +161,22 @@ impl GroupMember {
         self.consumer
             .subscribe(&[&self.topic])
             .map_err(|error| error.to_string())?;
-        let mut gaps = GapDetector::new(self.consumer.clone(), &self.config, self.topic.clone())?;
+        let mut gaps = GapDetector::new(
+            self.consumer.clone(),
+            &self.config,
+            self.topic.clone(),
+            &self.inbox,
+        )?;
         loop {
             let batch = match timeout(IDLE_CHECK_INTERVAL, self.receive_batch()).await {
                 Ok(batch) => batch?,
                 Err(_) => Batch::default(),
             };
             let mut next_offsets = BTreeMap::new();
-            for Gap { partition, offsets } in gaps.on_received(&batch.offsets).await {
-                let (topic, first, last) = (&self.topic, offsets.start, offsets.end - 1);
-                let description = format!(
-                    "Kafka deleted the offsets {first} to {last} of partition {partition} of the topic `{topic}` before \
-                     they were consumed, so their messages are lost"
-                );
-                let id = format!("partition-{partition}-offsets-{first}-{last}");
-                intake.report_gap(topic, &id, &description).await;
-                next_offsets.insert(partition, offsets.end);
+            for gap in gaps.on_received(&batch.offsets).await {
+                let description = gap.describe(&self.topic);
+                intake.report_gap(&self.topic, &gap.id(), &description).await;
+                next_offsets.insert(gap.partition, gap.offsets.end);
             }
             intake.accept(batch.deliveries).await;
             next_offsets.extend(

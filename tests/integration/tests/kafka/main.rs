@@ -1,12 +1,14 @@
 //! The outbox and the inbox with a real Apache Kafka. The proof has its own broker, which it kills. The other tests
 //! share one, except for those that inject a broker's responses with librdkafka's mock.
 
+mod expired_offsets;
 mod fixture;
 mod order;
 mod python_sdk;
 mod risks;
 mod sink;
 mod source;
+mod system_cas;
 
 use std::process::Stdio;
 

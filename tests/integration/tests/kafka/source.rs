@@ -116,7 +116,9 @@ async fn t13_rewound_group_applies_nothing_twice_even_after_pruning() {
         .await
         .unwrap();
     await_eq(0, async || {
-        fixture.number("SELECT count(*) FROM synod.synod_inbox").await
+        fixture
+            .number("SELECT count(*) FROM synod.synod_inbox WHERE topic = 'rewind'")
+            .await
     })
     .await;
     let _source = fixture.consume(fixture.inbox()).await;
