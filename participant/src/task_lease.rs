@@ -3,7 +3,7 @@
 //! A lease records that its holder has recently *completed* the task. A process renews it only after a round that has
 //! succeeded, and every process runs the task while no lease is valid. So a holder that is killed, paused, cut off or
 //! unable to do the work is replaced within the lease's TTL, by whichever process can. Two holders are harmless, and so is a
-//! database that cannot store leases: they only save work.
+//! database that cannot store leases: they only save work. The exception is a RabbitMQ source, which waits for its lease.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -142,6 +142,26 @@ impl TaskLease {
             true => None,
             false => self.known(),
         }
+    }
+
+    /// Takes or renews the lease before the work, and returns whether this process now holds it. It does not if another one
+    /// does, or if the database is unavailable.
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) async fn acquire(&self) -> bool {
+        let Some(leases) = &self.leases else { return true };
+        if !self.is_due().await {
+            return false;
+        }
+        self.publish(Instant::now() + self.ttl, String::new());
+        // This write includes the renewal or follows it, and reads the result.
+        spawn_on_drop(leases.clone().write()).await;
+        self.known().is_some_and(|lease| lease.holder == self.holder)
+    }
+
+    /// Returns whether any process is known to hold the lease.
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) fn is_valid(&self) -> bool {
+        self.leases.is_none() || self.known().is_some()
     }
 
     /// Records that a round of the task has succeeded. The lease lasts for its TTL from the round's start.

@@ -19,8 +19,11 @@ use crate::url_parameters::{self, Parameter};
 /// cause of a failure.
 const BROKER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A silent connection is closed after two intervals. RabbitMQ's default is 60 s.
+/// A silent connection is closed after two intervals.
 const HEARTBEAT_SECS: u16 = 10;
+
+/// RabbitMQ's default, which applies with `heartbeat=0`.
+const BROKER_HEARTBEAT_SECS: u16 = 60;
 
 /// lapin ignores all others, including the TLS parameters of RabbitMQ's own clients.
 const PARAMETERS: &[Parameter] = &[
@@ -86,6 +89,17 @@ impl ConnectOptions {
         let (properties, tls) = (self.properties.clone(), self.tls.clone().unwrap_or_default());
         let runtime = lapin::runtime::default_runtime()?;
         with_timeout(Connection::connect_uri_with_config(uri, properties, tls, runtime)).await
+    }
+
+    pub(super) fn virtual_host(&self) -> &str {
+        &self.uri.vhost
+    }
+
+    /// Returns the time after which the broker has closed a silent connection. It checks once per heartbeat interval, and
+    /// acts if two checks in a row find no data.
+    pub(super) fn max_silence(&self) -> Duration {
+        let configured = self.uri.query.heartbeat.filter(|&secs| secs > 0);
+        3 * Duration::from_secs(configured.unwrap_or(BROKER_HEARTBEAT_SECS).into())
     }
 
     /// Describes an error, with the broker's address and the likely fix.

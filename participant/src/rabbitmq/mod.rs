@@ -35,8 +35,9 @@
 //! | setting | reason |
 //! |---|---|
 //! | `x-queue-type=quorum` | **Only quorum queues are durable.** A classic queue confirms a message before it syncs it. The source rejects a stream. |
-//! | `x-single-active-consumer=true` | **Order requires a quorum queue with a single active consumer.** Otherwise the instances of a service receive a key's messages concurrently. |
 //! | `x-overflow=reject-publish`, if there is a length limit | A full queue then leaves messages in the outbox. By default it drops its oldest ones, and so does a quorum queue with `reject-publish-dlx`. |
+//! | `x-single-active-consumer=true`, optionally | RabbitMQ then enforces the order too, also if its election after a crash takes over 2 s. The failure of a node causes no wait. |
+//! | no `x-expires` | An empty queue may have no consumer, and would be deleted. |
 //! | `x-dead-letter-exchange` | A quorum queue drops a message after 20 deliveries, and every lost connection counts for all prefetched messages. Keep this limit: without one, redelivered messages lose their order. |
 //!
 //! # Guarantees
@@ -48,6 +49,10 @@
 //!   key, and is retried from there, so the queue continues. The source never rejects or requeues a message, and waits
 //!   while its database is down. It parks a message that was already delivered five times without running the handler,
 //!   so that one that crashes the process becomes a dead letter before the queue drops it and its neighbors.
+//! - **One consumer at a time**, which keeps that order among the instances of a service. A source subscribes when the queue has
+//!   messages but no consumer, under a lease in the inbox's database. The others stand by, and check the queue every second. If a
+//!   consumer remains without the lease, as that of a failed node does, they wait for three heartbeat intervals, by default 30 s. A
+//!   source that cannot reach its database for about 20 s unsubscribes. No other program may consume from the queue.
 //!
 //! # Messages
 //! Messages are [CloudEvents](crate::cloudevents). The sink repeats the id and the event type in the properties
@@ -70,6 +75,7 @@
 mod connection;
 mod sink;
 mod source;
+mod turn;
 mod wire;
 
 pub use connection::ConnectOptions;

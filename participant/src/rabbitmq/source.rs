@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
+use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions};
 use lapin::protocol::constants::REPLY_SUCCESS;
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Connection, Consumer};
@@ -12,6 +12,7 @@ use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::connection::{ConnectOptions, is_configuration_error, short_string, with_timeout};
+use super::turn::{self, Turn};
 use super::wire;
 use crate::cloudevents::SourceOptions;
 use crate::inbox::{Inbox, InboxError, Intake};
@@ -35,7 +36,7 @@ const MAX_FRUITLESS_SUBSCRIPTIONS: u32 = 3;
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// A consumer that passes the messages of a queue to an [`Inbox`]. See the [module](super) for its guarantees. Open one
-/// in each instance of a service.
+/// in each instance of a service. One of them consumes, and the others stand by.
 ///
 /// It consumes in the background until it is dropped, which returns the unacknowledged messages to the queue. Errors are
 /// logged and retried.
@@ -50,6 +51,7 @@ struct QueueConsumer {
     queue: String,
     source_options: SourceOptions,
     intake: Intake,
+    turn: Turn,
 }
 
 /// A consumer that closes its channel when it is dropped.
@@ -105,6 +107,7 @@ impl RabbitMqSource {
             queue: queue.to_owned(),
             source_options,
             intake: inbox.intake().await?,
+            turn: Turn::new(options, inbox, queue),
         };
         let _task = AbortOnDropHandle::new(tokio::spawn(consumer.run()));
         Ok(Self { _task })
@@ -123,7 +126,7 @@ impl QueueConsumer {
         }
     }
 
-    /// Never rejects or requeues a message, which would break the order and count against the delivery limit.
+    /// Waits for its turn, and consumes until the subscription ends.
     async fn consume(&self, progress: &mut Progress) -> lapin::Result<()> {
         if progress.fruitless_count >= MAX_FRUITLESS_SUBSCRIPTIONS {
             progress.single_count = PREFETCH_COUNT;
@@ -133,8 +136,19 @@ impl QueueConsumer {
         } else {
             PREFETCH_COUNT
         };
-        let mut subscription = with_timeout(self.subscribe(prefetch_count)).await?;
+        let channel = with_timeout(self.open_channel(prefetch_count)).await?;
+        self.turn.wait(&channel).await?;
+        tokio::select! {
+            ended = self.receive(channel.clone(), progress) => ended,
+            error = self.turn.hold(&channel) => Err(error),
+        }
+    }
+
+    /// Never rejects or requeues a message, which would break the order and count against the delivery limit.
+    async fn receive(&self, channel: Channel, progress: &mut Progress) -> lapin::Result<()> {
+        let mut subscription = with_timeout(self.subscribe(channel)).await?;
         progress.fruitless_count = progress.fruitless_count.saturating_add(1);
+        let fetches_singly = progress.single_count > 0;
         let mut batches = (&mut subscription.consumer).ready_chunks(MAX_BATCH_COUNT.into());
         while let Some(batch) = batches.next().await {
             let batch = batch.into_iter().collect::<lapin::Result<Vec<_>>>()?;
@@ -156,7 +170,7 @@ impl QueueConsumer {
             .await?;
             progress.fruitless_count = 0;
             progress.single_count = progress.single_count.saturating_sub(1);
-            if prefetch_count == 1 && progress.single_count == 0 {
+            if fetches_singly && progress.single_count == 0 {
                 // A consumer's prefetch count cannot be changed.
                 return Ok(());
             }
@@ -164,7 +178,7 @@ impl QueueConsumer {
         Err(io::Error::other("the broker cancelled the consumer; check whether the queue was deleted").into())
     }
 
-    async fn subscribe(&self, prefetch_count: u16) -> lapin::Result<Subscription> {
+    async fn open_channel(&self, prefetch_count: u16) -> lapin::Result<Channel> {
         let connection = self.options.connect().await?;
         if is_stream(&connection, &self.queue).await? {
             return Err(io::Error::other(stream_error(&self.queue)).into());
@@ -174,6 +188,10 @@ impl QueueConsumer {
         channel
             .basic_qos(prefetch_count, BasicQosOptions::default())
             .await?;
+        Ok(channel)
+    }
+
+    async fn subscribe(&self, channel: Channel) -> lapin::Result<Subscription> {
         let (queue, options) = (short_string(&self.queue)?, BasicConsumeOptions::default());
         let consumer = channel
             .basic_consume(queue, "".into(), options, FieldTable::default())
@@ -196,19 +214,12 @@ impl Drop for Subscription {
 
 /// Fails if the queue is missing. AMQP does not report a queue's type, but only a stream accepts a consumer with an offset.
 async fn is_stream(connection: &Connection, queue: &str) -> lapin::Result<bool> {
-    let queue = short_string(queue)?;
     let channel = connection.create_channel().await?;
-    let passive = QueueDeclareOptions {
-        passive: true,
-        ..QueueDeclareOptions::default()
-    };
-    channel
-        .queue_declare(queue.clone(), passive, FieldTable::default())
-        .await?;
+    turn::inspect(&channel, queue).await?;
     channel.basic_qos(1, BasicQosOptions::default()).await?;
     let mut arguments = FieldTable::default();
     arguments.insert("x-stream-offset".into(), AMQPValue::LongString("next".into()));
-    let options = BasicConsumeOptions::default();
+    let (queue, options) = (short_string(queue)?, BasicConsumeOptions::default());
     match channel.basic_consume(queue, "".into(), options, arguments).await {
         Ok(_) => Ok(true),
         Err(error) if error.to_string().contains("invalid arg 'x-stream-offset'") => Ok(false),

@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, mpsc};
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use futures::future::join_all;
 use lapin::options::{
-    BasicGetOptions, BasicNackOptions, BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions,
-    QueueBindOptions, QueueDeclareOptions, QueueDeleteOptions,
+    BasicConsumeOptions, BasicGetOptions, BasicNackOptions, BasicPublishOptions, BasicQosOptions,
+    ConfirmSelectOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions, QueueDeleteOptions,
 };
 use lapin::tcp::OwnedTLSConfig;
 use lapin::types::{AMQPValue, FieldTable};
@@ -67,12 +68,7 @@ async fn committed_messages_take_effect_exactly_once_and_in_order_under_kills() 
     }
 
     let server = create_server("proof").await;
-    Route::declare_at(
-        &server.uri(),
-        "proof",
-        &[("x-single-active-consumer", true.into())],
-    )
-    .await;
+    Route::declare_at(&server.uri(), "proof", &[]).await;
     proof::run(&mut Node(server)).await;
 }
 
@@ -416,6 +412,103 @@ async fn stream_is_rejected_and_a_classic_queue_is_not() {
     }
 }
 
+/// The instances start at the same time, and then the active one stops with messages that it has not acknowledged.
+#[tokio::test(flavor = "multi_thread")]
+async fn key_keeps_its_order_among_instances_on_any_kind_of_queue() {
+    let check = async |name, arguments: &[(&str, AMQPValue)]| {
+        let route = Route::declare(name, arguments).await;
+        let url = POSTGRES.create_database(name).unwrap();
+        let mut instances = Vec::new();
+        for _ in 0..3 {
+            instances.push(Receiver::open(PostgresDatabase::open(&url).await.unwrap(), name).await);
+        }
+        let mut sources = join_all(instances.iter().map(|instance| instance.consume(&route))).await;
+        let bodies = Vec::from_iter((0..600).map(|number| number.to_string()));
+        let publish = async |bodies: &[String]| {
+            for body in bodies {
+                let key = text_table(&[("ce-partitionkey", "a")]);
+                route.publish(body, with_id(body).with_headers(key)).await;
+            }
+        };
+        publish(&bodies[..300]).await;
+        assert_eq!(instances[0].wait_for_bodies(300).await, bodies[..300], "{name}");
+        assert_eq!(route.state().await.consumer_count(), 1, "{name}");
+
+        let has_handled = |instance: &Receiver| !instance.handled.lock().unwrap().is_empty();
+        let active = instances.iter().position(has_handled).unwrap();
+        let mut blocker = instances[0].store.pool().begin().await.unwrap();
+        let lock = sqlx::raw_sql("LOCK TABLE synod.synod_outbox, applied");
+        lock.execute(&mut *blocker).await.unwrap();
+        publish(&bodies[300..]).await;
+        drop(sources.remove(active));
+        blocker.rollback().await.unwrap();
+        assert_eq!(instances[0].wait_for_bodies(600).await, bodies, "{name}");
+    };
+    let (classic, single) = (
+        [("x-queue-type", text("classic"))],
+        [("x-single-active-consumer", true.into())],
+    );
+    tokio::join!(
+        check("ordered_classic", &classic),
+        check("ordered_quorum", &[]),
+        check("ordered_single", &single)
+    );
+}
+
+/// The plain consumer stands for an instance that is paused: it has no lease, but still holds the first message.
+#[tokio::test(flavor = "multi_thread")]
+async fn source_waits_for_the_messages_of_the_previous_consumer() {
+    let route = Route::declare("handover", &[]).await;
+    let (paused, mut consumer) = route.consume_one_at_a_time().await;
+    for body in ["first", "second"] {
+        let key = text_table(&[("ce-partitionkey", "a")]);
+        route.publish(body, with_id(body).with_headers(key)).await;
+    }
+    assert_eq!(consumer.next().await.unwrap().unwrap().data, b"first");
+
+    let receiver = Receiver::open(database("handover").await, route.name).await;
+    let _source = receiver.consume(&route).await;
+    sleep(Duration::from_secs(5)).await;
+    paused.close(200, "OK".into()).await.unwrap();
+    assert_eq!(receiver.wait_for_bodies(2).await, ["first", "second"]);
+}
+
+/// RabbitMQ counts the consumer of a failed node until that node is back. The plain consumer, which has no credit left, stands for it.
+#[tokio::test(flavor = "multi_thread")]
+async fn consumer_without_the_lease_delays_a_source_only_for_three_heartbeats() {
+    let route = Route::declare("orphan", &[]).await;
+    let (_channel, mut orphan) = route.consume_one_at_a_time().await;
+    route.publish("held", with_id("held")).await;
+    assert_eq!(orphan.next().await.unwrap().unwrap().data, b"held");
+    route.publish("next", with_id("next")).await;
+
+    let receiver = Receiver::open(database("orphan").await, route.name).await;
+    let _source = receiver.consume_with_short_heartbeat(&route).await;
+    assert_eq!(receiver.wait_for_bodies(1).await, ["next"]);
+}
+
+/// The others would take it for the consumer of a failed node.
+#[tokio::test(flavor = "multi_thread")]
+async fn source_that_cannot_renew_its_lease_returns_its_messages() {
+    let (route, server) = (
+        Route::declare("cut_off", &[]).await,
+        PrivateServer::postgres().unwrap(),
+    );
+    let store = PostgresDatabase::open(&server.create_database("cut_off").unwrap()).await;
+    let receiver = Receiver::open(store.unwrap(), route.name).await;
+    let _source = receiver.consume_with_short_heartbeat(&route).await;
+    route.publish("first", with_id("first")).await;
+    receiver.wait_for_bodies(1).await;
+    server.kill().unwrap();
+    route.publish("order", with_id("order")).await;
+    eventually("the source has unsubscribed", async || {
+        (route.state().await.consumer_count() == 0).then_some(())
+    })
+    .await;
+    server.start().unwrap();
+    assert_eq!(receiver.wait_for_bodies(2).await, ["first", "order"]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn h9_poison_message_is_parked_with_the_later_messages_of_its_key() {
     let route = Route::declare("poison", &[]).await;
@@ -476,6 +569,8 @@ async fn database_outage_causes_no_redelivery() {
     let store = PostgresDatabase::open(&server.create_database("outage").unwrap()).await;
     let receiver = Receiver::open(store.unwrap(), route.name).await;
     let _source = receiver.consume(&route).await;
+    route.publish("first", with_id("first")).await;
+    receiver.wait_for_bodies(1).await;
     server.kill().unwrap();
     route
         .publish(
@@ -491,7 +586,7 @@ async fn database_outage_causes_no_redelivery() {
     sleep(Duration::from_secs(3)).await;
     server.start().unwrap();
 
-    assert_eq!(receiver.wait_for_bodies(2).await.len(), 2);
+    assert_eq!(receiver.wait_for_bodies(3).await.len(), 3);
     for message in receiver.handled.lock().unwrap().iter() {
         assert_eq!(message.headers.get("x-delivery-count"), None);
     }
@@ -604,6 +699,16 @@ impl Route {
         ids
     }
 
+    /// Subscribes on another connection, with a prefetch count of 1.
+    async fn consume_one_at_a_time(&self) -> (Channel, lapin::Consumer) {
+        let channel = Self::declare(self.name, &[]).await.channel;
+        channel.basic_qos(1, BasicQosOptions::default()).await.unwrap();
+        let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+        let subscribed = channel.basic_consume(self.name.into(), "".into(), options, arguments);
+        let consumer = subscribed.await.unwrap();
+        (channel, consumer)
+    }
+
     async fn state(&self) -> lapin::Queue {
         let passive = QueueDeclareOptions {
             passive: true,
@@ -618,7 +723,7 @@ impl Route {
 
 impl Receiver {
     async fn open(store: PostgresDatabase, queue: &str) -> Self {
-        let table = sqlx::raw_sql("CREATE TABLE applied (position BIGSERIAL, body TEXT)");
+        let table = sqlx::raw_sql("CREATE TABLE IF NOT EXISTS applied (position BIGSERIAL, body TEXT)");
         table.execute(store.pool()).await.unwrap();
         let (handled, accepts_poison) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
         let (log, is_fixed) = (handled.clone(), accepts_poison.clone());
@@ -652,6 +757,12 @@ impl Receiver {
     /// Runs a source until the result is dropped.
     async fn consume(&self, route: &Route) -> RabbitMqSource {
         let source = RabbitMqSource::open(&options(), &self.inbox, route.name).await;
+        source.unwrap()
+    }
+
+    async fn consume_with_short_heartbeat(&self, route: &Route) -> RabbitMqSource {
+        let options = ConnectOptions::new(&format!("{}?heartbeat=2", RABBITMQ.uri())).unwrap();
+        let source = RabbitMqSource::open(&options, &self.inbox, route.name).await;
         source.unwrap()
     }
 
