@@ -116,6 +116,46 @@ async fn branches_commit_while_the_default_pool_is_exhausted() -> Result<(), Box
     Ok(())
 }
 
+/// PgBouncer reports its own errors as `08P01` with the severity FATAL. From PostgreSQL, that code is a bug in the client.
+#[tokio::test]
+async fn errors_of_the_pooler_are_retryable() {
+    let server = PrivateServer::postgres().unwrap();
+    server.create_database("shop").unwrap();
+    let (port, directory) = (ReservedPort::take(), tempfile::tempdir().unwrap());
+    let settings = "pool_mode = transaction\ndefault_pool_size = 1\nmax_client_conn = 3\nquery_wait_timeout = 1\n\
+                    ignore_startup_parameters = extra_float_digits\n";
+    let (_pgbouncer, pooler) = start_pgbouncer(&server, "postgres", settings, &port, directory.path()).await;
+    let url = format!("{pooler}/shop?statement-cache-capacity=0");
+    let connect = async || {
+        eventually("a client is admitted", async || {
+            PgConnection::connect(&url).await.ok()
+        })
+        .await
+    };
+    let check = |error: sqlx::Error, cause: &str, is_retryable: bool| {
+        let code = error.as_database_error().and_then(|error| error.code());
+        assert_eq!(code.as_deref(), Some("08P01"), "{error}");
+        assert!(error.to_string().contains(cause), "{error}");
+        assert_eq!(synod::is_retryable(&error), is_retryable, "{error}");
+    };
+    let (mut holder, mut waiter, _idle) = (connect().await, connect().await, connect().await);
+    check(
+        PgConnection::connect(&url).await.unwrap_err(),
+        "max_client_conn",
+        true,
+    );
+
+    sqlx::raw_sql("BEGIN").execute(&mut holder).await.unwrap();
+    let waited = sqlx::raw_sql("SELECT 1").execute(&mut waiter).await;
+    check(waited.unwrap_err(), "query_wait_timeout", true);
+
+    let unbound = sqlx::query("SELECT $1::int")
+        .persistent(false)
+        .execute(&mut holder)
+        .await;
+    check(unbound.unwrap_err(), "bind message supplies 0 parameters", false);
+}
+
 /// The adapters connect directly, because their sqlx would need a setting of its own.
 #[tokio::test]
 async fn agent_and_cli_work_with_the_default_settings() {

@@ -46,6 +46,7 @@ pub async fn check(world: &mut World) {
         ("aborted", vec![to_rust("grpc-1"), fail.clone()]),
         ("aborted", vec![with("ignore", rejected.clone())]),
         ("retry", vec![to_rust("busy")]),
+        ("retry", vec![to_rust("busy-verbose")]),
         ("retry", vec![unreachable]),
         (
             "overlap",
@@ -112,6 +113,8 @@ impl Bank for Peer {
         self.insert(&IncomingCall::of(&request)?, id).await?;
         match id {
             "busy" => Err(Status::aborted("a conflict")),
+            // grpc-java would reset a stream with more than 8 KiB of headers, and lose the status.
+            "busy-verbose" => Err(Status::aborted("x".repeat(12_000))),
             _ => Ok(Response::new(MoveResponse::default())),
         }
     }
