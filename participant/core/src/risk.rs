@@ -60,6 +60,7 @@ pub enum Risk {
 
 /// A risk that is present.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct Finding {
     pub risk: Risk,
     /// What can happen, and how to prevent it.
@@ -85,6 +86,7 @@ pub enum Usage {
 
 /// A stored row: a usage that has begun, or a risk that an operator has accepted. A field that does not apply is empty.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[doc(hidden)]
 pub struct Acceptance {
     pub kind: String,
     pub topic: String,
@@ -93,6 +95,7 @@ pub struct Acceptance {
 
 /// All rows of a database.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct Acceptances(pub BTreeSet<Acceptance>);
 
 /// What to do about a usage.

@@ -7,7 +7,7 @@ use super::requests::{Requester, not_delivered, not_found};
 use super::{LeaderContext, LeaderState, contradictions};
 use crate::state_machine::outcomes::OutcomeRecord;
 use crate::state_machine::queries::MAX_LIST_BRANCHES;
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
 use synod_proto::auth::Principal;
@@ -223,14 +223,12 @@ impl LeaderState {
         let undecided = undecided.filter(|(gtid, _)| {
             outcomes.record(*gtid).is_none() && outcomes.outcome_without_record(*gtid).is_none()
         });
-        let exceptional = self
-            .losses
-            .in_doubt(machine)
-            .chain(contradictions::in_doubt(machine));
-        // A transaction has one state, and a later one here replaces an earlier one.
-        let mut states = BTreeMap::new();
+        // A transaction has one state, and a later one here replaces an earlier one. Any service can report a contradiction,
+        // which must not hide the rest.
+        let mut states = contradictions::in_doubt(machine);
         states.extend(unfinished.take(max_count).chain(undecided.take(max_count)));
-        states.extend(exceptional.filter(|(gtid, _)| Some(*gtid) > after));
+        states.extend(self.losses.in_doubt(machine));
+        states.retain(|gtid, _| Some(*gtid) > after);
         let transactions = states
             .into_iter()
             .map(|(gtid, state)| InDoubtTransaction { gtid, state });

@@ -131,7 +131,7 @@ impl LeaderState {
                 deadline,
             } => self.on_inquire(cx, (session, principal), (branch, resource), cluster_id, deadline),
             SessionRequest::Acknowledge { branch, resource } => {
-                self.on_acknowledge(cx, session, branch, resource)
+                self.on_acknowledge(cx, session, branch, resource);
             }
             SessionRequest::Loss(report) => self.on_loss_report(cx, session, report),
             SessionRequest::Hazard {

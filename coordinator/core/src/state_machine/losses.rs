@@ -108,3 +108,69 @@ impl LossState {
         &self.contradictions
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::vec;
+    use alloc::vec::Vec;
+    use synod_proto::codec;
+    use synod_proto::ids::{CallId, ExecutionId};
+
+    const RESOURCE: ResourceId = ResourceId([2; 16]);
+
+    fn branch(number: u64) -> BranchId {
+        Gtid::new(UnixMillis(number), [1; 10]).branch(CallId(3), ExecutionId(4))
+    }
+
+    /// These bytes are part of every checkpoint and backup of format 3.
+    #[test]
+    fn j9_encoding_never_changes() {
+        let (branch, up_to) = (branch(1), UnixMillis(6));
+        let mut state = LossState::default();
+        state.apply(
+            LossCommand::Witness(vec![(RESOURCE, Witness { branch, up_to })]),
+            up_to,
+        );
+        state.released.insert(
+            RESOURCE,
+            LostSpan {
+                from: UnixMillis(5),
+                up_to,
+            },
+        );
+        state.resolve(branch.gtid, Outcome::Aborted, UnixMillis(7));
+        state.apply(LossCommand::Contradict(branch, RESOURCE), UnixMillis(8));
+        let with_length = |id: [u8; 16]| [&[16][..], &id].concat();
+        let (resource, gtid) = (with_length(RESOURCE.0), with_length(branch.gtid.to_bytes()));
+        let maps: [Vec<u8>; 4] = [
+            [&[1][..], &resource, &gtid, &[3, 4, 6]].concat(),
+            [&[1][..], &resource, &[5, 6]].concat(),
+            [&[1][..], &gtid, &[1, 7]].concat(),
+            [&[1][..], &gtid, &[3, 4], &resource, &[8]].concat(),
+        ];
+        assert_eq!(codec::decode(&maps.concat()), Ok(state));
+    }
+
+    #[test]
+    fn t35_state_is_bounded_and_aborts_are_checked_for_a_limited_time() {
+        let mut state = LossState::default();
+        for number in 0..=MAX_RESOLUTIONS as u64 {
+            state.resolve(branch(number).gtid, Outcome::Aborted, UnixMillis(number));
+            state.apply(
+                LossCommand::Contradict(branch(number), RESOURCE),
+                UnixMillis(number),
+            );
+        }
+        assert_eq!(state.contradictions().len(), MAX_CONTRADICTIONS);
+        assert_eq!(
+            [0, 1].map(|number| state.resolution(branch(number).gtid)),
+            [None, Some(Outcome::Aborted)]
+        );
+        let last_day = UnixMillis(CONTRADICTION_WINDOW_MS + MAX_RESOLUTIONS as u64);
+        assert_eq!(state.presumed_aborts(last_day).count(), 1);
+        // A settled contradiction must not be raised again.
+        assert!(state.settle(branch(1)));
+        assert_eq!(state.resolution(branch(1).gtid), None);
+    }
+}

@@ -274,12 +274,11 @@ impl OutcomeChecker {
             InDoubtState::Unfinished { branches, .. } => require(
                 branches.iter().all(|branch| {
                     let gtid = one.gtid;
+                    // An intruder may report that its own database has committed against an abort (T35).
+                    let is_hazard = matches!(branch.completion, CompletionStatus::Hazard(_));
                     branch.id.is_some_and(|(call, execution)| {
-                        self.names(BranchId {
-                            gtid,
-                            call,
-                            execution,
-                        })
+                        let id = gtid.branch(call, execution);
+                        self.names(id) || is_hazard && reference.losses().contradictions().contains_key(&id)
                     })
                 }),
                 || {

@@ -61,7 +61,7 @@ pub(super) struct TargetState {
     /// During a restore: whether the database has yet to report.
     is_unreported: Option<bool>,
     /// Names and owners.
-    databases: Vec<(String, String)>,
+    databases: Vec<(String, String, u64)>,
     locks: Vec<v1::LockStatus>,
     /// Ids and numbers of claims.
     leases: Vec<(Bytes, u32)>,
@@ -216,7 +216,9 @@ impl Target {
             is_unreported: in_doubt
                 .restore
                 .map(|restore| restore.unreported.iter().any(|one| self.is_own(&one.resource))),
-            databases: databases.map(|one| (one.resource_name, one.owner)).collect(),
+            databases: databases
+                .map(|one| (one.resource_name, one.owner, one.hazard_count))
+                .collect(),
             locks: admin.list_locks(lock_page).await.unwrap().into_inner().locks,
             leases: leases.map(|one| (one.lease, one.claim_count)).collect(),
             values: locks.list_values(value_page).await.unwrap().into_inner().values,
