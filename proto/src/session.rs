@@ -13,6 +13,7 @@ use crate::locks::{self, LockServiceRequest};
 use crate::loss::{HeldOutcome, LossReport, LossVerdicts, PendingLosses, Witness};
 use crate::routing::RoutingHints;
 use crate::text::AuditInfo;
+use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -656,7 +657,8 @@ pub struct InDoubtPage {
     /// Present after a restore until an operator ends it.
     pub restore: Option<PendingRestore>,
     /// Present while a database has a loss that no operator has released.
-    pub losses: Option<PendingLosses>,
+    /// Boxed, because it is rare, and would make every response larger.
+    pub losses: Option<Box<PendingLosses>>,
 }
 
 /// A restore that has not been ended: the range of possibly lost outcomes, and the databases that have not

@@ -16,7 +16,7 @@ impl From<InDoubtPage> for v1::ListInDoubtResponse {
             inquiries_since_unix_ms: page.inquiries_since.0,
             inquiries_dropped_count: page.inquiries_dropped_count,
             restore: page.restore.map(Into::into),
-            losses: page.losses.map(Into::into),
+            losses: page.losses.map(|losses| (*losses).into()),
         }
     }
 }
@@ -30,7 +30,7 @@ impl TryFrom<v1::ListInDoubtResponse> for InDoubtPage {
             inquiries_since: UnixMillis(wire.inquiries_since_unix_ms),
             inquiries_dropped_count: wire.inquiries_dropped_count,
             restore: wire.restore.map(TryInto::try_into).transpose()?,
-            losses: wire.losses.map(TryInto::try_into).transpose()?,
+            losses: wire.losses.map(TryInto::try_into).transpose()?.map(Box::new),
         })
     }
 }

@@ -597,7 +597,7 @@ pub(crate) fn in_doubt_page() -> impl Strategy<Value = InDoubtPage> {
         millis(),
         any::<u64>(),
         option::of(restore),
-        option::of(loss::pending()),
+        option::of(loss::pending().prop_map(Box::new)),
     )
         .prop_map(
             |(transactions, inquiries_since, inquiries_dropped_count, restore, losses)| InDoubtPage {

@@ -7,6 +7,7 @@ use super::requests::{Requester, not_delivered, not_found};
 use super::{LeaderContext, LeaderState, contradictions};
 use crate::state_machine::outcomes::OutcomeRecord;
 use crate::state_machine::queries::MAX_LIST_BRANCHES;
+use alloc::boxed::Box;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
@@ -254,7 +255,7 @@ impl LeaderState {
             inquiries_since: unresolved.since(),
             inquiries_dropped_count: unresolved.dropped_count(),
             restore: self.open_restore(cx),
-            losses: self.open_losses(cx),
+            losses: self.open_losses(cx).map(Box::new),
         }
     }
 

@@ -71,7 +71,7 @@ impl DataLossPolicy {
             _ if is_durable => {}
             Self::Reject => return Err(ResourceError::Invalid(problem.to_owned())),
             Self::Warn => {
-                tracing::warn!("continuing, although `synod agent` would reject this server: {problem}")
+                tracing::warn!("continuing, although `synod agent` would reject this server: {problem}");
             }
             Self::Ignore => {}
         }

@@ -111,11 +111,9 @@ async fn t34_point_in_time_restore_of_postgres_holds_branches_and_steps() {
             retry_until_ok(async || PostgresDatabase::open(&url.replace("orders", name)).await).await
         },
         || {
-            drop(
-                server
-                    .sql("SELECT pg_create_restore_point('noon')", None)
-                    .unwrap(),
-            )
+            _ = server
+                .sql("SELECT pg_create_restore_point('noon')", None)
+                .unwrap()
         },
         || server.restore(Some("noon")).unwrap(),
         &["--commit"],
