@@ -113,7 +113,7 @@ async fn t34_point_in_time_restore_of_postgres_holds_branches_and_steps() {
         || {
             _ = server
                 .sql("SELECT pg_create_restore_point('noon')", None)
-                .unwrap()
+                .unwrap();
         },
         || server.restore(Some("noon")).unwrap(),
         &["--commit"],
