@@ -28,6 +28,7 @@ pub(crate) enum WorkKind {
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(crate) enum EscapeError {
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
     #[error(
         "the work used the database's pool, where a statement commits on its own; use the connection from `txn.begin` or the \
          handler's `tx`, or wrap intended side work in `synod::outside`; \
