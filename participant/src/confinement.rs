@@ -40,6 +40,11 @@ pub(crate) enum EscapeError {
          `&TransactionHandle` on, or wrap an independent transaction in `synod::outside`"
     )]
     NestedTransaction,
+    #[error(
+        "the handler began a transaction, which would commit on its own, and again after a crash; register an inbox's handler \
+         with `handle_in_transaction`, or wrap an independent transaction in `synod::outside`"
+    )]
+    TransactionInHandler,
 }
 
 /// Runs side work that is not part of the surrounding transaction or handler, and may therefore use a database's pool or begin
@@ -100,12 +105,13 @@ pub(crate) async fn guard_pool() {
     stop_if_escaping().await;
 }
 
-/// Notes that the caller begins a transaction. A handler may do that, since it is not part of one.
+/// Notes that the caller begins a transaction.
 pub(crate) fn on_begin() {
     with_current(|current| {
-        if current.kind != WorkKind::Handler {
-            current.escape.set(Some(EscapeError::NestedTransaction));
-        }
+        current.escape.set(Some(match current.kind {
+            WorkKind::Initiator | WorkKind::Callee => EscapeError::NestedTransaction,
+            WorkKind::Handler => EscapeError::TransactionInHandler,
+        }));
     });
 }
 

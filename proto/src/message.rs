@@ -139,6 +139,8 @@ pub struct SendError {
     /// Limits the backoff before the next attempt. It applies only within the relay's process, and is not transmitted.
     #[doc(hidden)]
     pub max_backoff: Option<core::time::Duration>,
+    /// Whether a rejection is the handler's [timeout](Self::timed_out).
+    pub is_timeout: bool,
 }
 
 /// The effect of a [`SendError`] on its message.
@@ -150,7 +152,7 @@ pub enum SendErrorKind {
     /// The relay isolates the cause by sending fewer messages at a time.
     Interrupted,
     /// The destination rejected the message. It is retried after a backoff, and becomes a dead letter when it has
-    /// used all its attempts.
+    /// used all its attempts. A rejection costs none while several keys fail and none succeeds, unless it is a timeout.
     Rejected,
     /// No retry can succeed. The message becomes a dead letter immediately.
     Permanent,
@@ -163,6 +165,7 @@ impl SendError {
         Self {
             delivered_count: 0,
             max_backoff: None,
+            is_timeout: false,
             kind,
             reason: truncate_text(redact_urls(&reason.to_string())),
         }
@@ -178,6 +181,16 @@ impl SendError {
     #[must_use]
     pub fn rejected(reason: impl fmt::Display) -> Self {
         Self::new(SendErrorKind::Rejected, reason)
+    }
+
+    /// Creates a [`SendErrorKind::Rejected`] error that always costs an attempt, because the message has made its handler
+    /// run for too long.
+    #[must_use]
+    pub fn timed_out(reason: impl fmt::Display) -> Self {
+        Self {
+            is_timeout: true,
+            ..Self::rejected(reason)
+        }
     }
 
     /// Creates a [`SendErrorKind::Permanent`] error.

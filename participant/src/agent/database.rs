@@ -17,10 +17,11 @@ use super::protocol::AppError;
 use super::receipt::{Receipt, ReceiptTerms};
 use super::reply::{ScriptSet, millis};
 use crate::error::BoxError;
-use crate::inbox::{ExternalHandler, Inbox, InboxError};
+use crate::inbox::transactional::{self, Recording};
+use crate::inbox::{Delivery, ExternalHandler, Inbox, InboxError};
 use crate::metrics::MessageMetrics;
 use crate::outbox::store::Queue;
-use crate::outbox::{Consumer, Outbox};
+use crate::outbox::{Consumer, Outbox, SendError};
 use crate::random::random_u64;
 use crate::resource::{BranchContext, Gate, PrepareResult, ResourceError};
 use crate::session::{AttachOptions, Participant, WorkGuard};
@@ -30,7 +31,7 @@ use crate::stores::mysql::OTHER_SERVER;
 use crate::stores::sql::scripts::{ScriptStore, Scripts};
 use crate::stores::sql::{BranchTag, Enlistment};
 use crate::task_lease::SHORT_TTL;
-use crate::transaction::{Attached, Error, IdleBranch, TransactionHandle};
+use crate::transaction::{Attached, Error, IdleBranch, TransactionHandle, TransactionOptions};
 
 /// How long an application that has not sent `end` keeps its connection after a deadline or disconnect. Its SDK rolls
 /// back at that very moment, so an immediate signal could hit the connection when it is back in the pool, and fail an
@@ -149,6 +150,14 @@ pub(super) trait Database: Send + Sync {
     async fn relay(&self, consumers: Vec<Consumer>) -> Result<Running, BoxError>;
 
     async fn inbox(&self, topic: &str, handler: Arc<dyn ExternalHandler>) -> Result<Inbox, InboxError>;
+
+    /// See [`transactional::record`].
+    async fn record(&self, delivery: &Delivery, options: TransactionOptions) -> Result<Recording, SendError>;
+
+    /// See [`transactional::await_applied`]. Without a coordinator, no handler is transactional.
+    async fn await_applied(&self, applied: &Delivery) -> Result<(), SendError>;
+
+    async fn await_completion(&self, gtid: Gtid) -> Result<(), SendError>;
 
     /// Wakes the relays of a topic.
     fn on_published(&self, topic: &str);
@@ -445,6 +454,21 @@ impl<S: Store> Database for SqlDatabase<S> {
             .handle_externally(topic, handler)
             .open()
             .await
+    }
+
+    async fn record(&self, delivery: &Delivery, options: TransactionOptions) -> Result<Recording, SendError> {
+        transactional::record(&self.attached().0, &self.service, delivery, options).await
+    }
+
+    async fn await_applied(&self, applied: &Delivery) -> Result<(), SendError> {
+        match &self.attached {
+            Some((database, _)) => transactional::await_applied(database, &self.service, applied).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn await_completion(&self, gtid: Gtid) -> Result<(), SendError> {
+        transactional::await_completion(self.attached().0.participant(), gtid).await
     }
 
     fn on_published(&self, topic: &str) {

@@ -9,11 +9,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::connection::{Client, ConnectionClosed};
 use super::database::{Database, TERMINATION_GRACE};
-use super::protocol::{AppError, BarrierRequest, BranchReports, Failure, Request, Subject, TIMER_SLACK};
-use super::queue::{Job, JobResult, Worker};
+use super::protocol::{
+    AppError, BarrierRequest, BranchReports, Failure, Request, Subject, Subscribe, TIMER_SLACK,
+};
+use super::queue::{Job, JobResult, Worker, WorkerKind};
 use super::receipt::{Receipt, ReceiptTerms};
 use super::reply::{JobDescription, Reply, ScriptSet, millis};
 use super::service::Service;
+use super::transactional;
 use crate::inbox::{DEFAULT_HANDLER_TIMEOUT, SHARED_TRANSACTION_TIMEOUT};
 use crate::steps::external::BarrierPlan;
 use crate::steps::{BarrierError, Phase};
@@ -27,22 +30,35 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Serves `subscribe`.
-pub(super) async fn subscribe(
-    service: &Service,
-    database: Option<&str>,
-    subject: Subject,
-    timeout_ms: Option<u64>,
-    takes_batches: bool,
-) -> Result<Worker, Failure> {
-    let default = match subject {
+pub(super) async fn subscribe(service: &Service, request: Subscribe) -> Result<Worker, Failure> {
+    let default = match request.subject {
         Subject::Topic(_) => DEFAULT_HANDLER_TIMEOUT,
         Subject::Step(_) => crate::outbox::DEFAULT_TIMEOUT,
     };
-    let timeout = handler_timeout(timeout_ms, default)?;
+    let timeout = handler_timeout(request.timeout_ms, default)?;
+    let kind = match (
+        &request.subject,
+        request.batch == Some(true),
+        request.transactional == Some(true),
+    ) {
+        (_, false, false) => WorkerKind::Single,
+        (_, true, false) => WorkerKind::Batch,
+        (Subject::Topic(_), false, true) => {
+            service.participant()?;
+            service.transaction_options.deadline(timeout).validate()?;
+            WorkerKind::Transactional
+        }
+        (.., true) => {
+            return Err(Failure::invalid(
+                "only a handler of single messages can be transactional",
+            ));
+        }
+    };
+    let served = service.database(request.database.as_deref())?;
     Ok(Worker::new(
-        service.database(database)?.subscribe(subject).await?,
+        served.subscribe(request.subject).await?,
         timeout,
-        takes_batches,
+        kind,
     ))
 }
 
@@ -62,6 +78,12 @@ pub(super) async fn run_jobs(
         let Some(Ok(job)) = client.attend(next).await? else {
             break;
         };
+        if worker.kind == WorkerKind::Transactional {
+            match Box::pin(transactional::run_job(service, client, worker, job)).await? {
+                true => return Ok(()),
+                false => break,
+            }
+        }
         let asks_for_next = run_job(service, client, worker, job).await?;
         if !asks_for_next {
             break;
@@ -136,7 +158,7 @@ pub(super) async fn guard(
     );
     let error = match handler.run(client, None, drop).await?.result {
         JobResult::Failed(error) => Some(error),
-        JobResult::Committed | JobResult::Succeeded => None,
+        _ => None,
     };
     // The reply follows from the barrier's row, not from the handler's result. If a concurrent duplicate has written the
     // row, this handler has failed, but the request has succeeded.
@@ -258,7 +280,8 @@ impl<'a> Handler<'a> {
                 Request::Branch { database } => client.attend(self.begin(database.as_deref())).await?,
                 Request::Output { output } => self.set_output(output),
                 _ => Err(Failure::invalid(
-                    "a handler is not part of a global transaction, so it has no calls, steps or locks; publish a message",
+                    "this handler is not part of a global transaction, so it has no calls, steps or locks; a consumer has them \
+                     with the option `transactional`",
                 )),
             };
             client.send(reply).await?;
@@ -282,16 +305,14 @@ impl<'a> Handler<'a> {
     }
 
     fn timed_out(&self) -> AppError {
-        let is_batch = matches!(self.record, Some(Record::Messages(_, [_, _, ..])));
-        let advice = match is_batch {
-            true => "each message of the batch will run again alone",
-            false => "if it needs longer, raise its timeout",
-        };
+        if !matches!(self.record, Some(Record::Messages(_, [_, _, ..]))) {
+            return AppError::timeout(self.timeout);
+        }
         AppError {
             // A batch is probably waiting for the rows of another one. The scheduler then runs them one at a time.
-            retryable: is_batch,
+            retryable: true,
             ..AppError::new(format!(
-                "the handler timed out after {:?}; {advice}",
+                "the handler timed out after {:?}; each message of the batch will run again alone",
                 self.timeout
             ))
         }

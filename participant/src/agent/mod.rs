@@ -44,6 +44,7 @@ mod served;
 mod service;
 mod topic;
 mod transaction;
+mod transactional;
 mod workers;
 
 use std::sync::Arc;
@@ -274,18 +275,8 @@ impl Agent {
                 client.send(woken.map(|()| Reply::Empty {})).await
             }
             (Request::Retry(request), _) => client.send(Ok(retry::decide(service, &request))).await,
-            (
-                Request::Subscribe {
-                    database,
-                    subject,
-                    timeout_ms,
-                    batch,
-                },
-                _,
-            ) => {
-                let takes_batches = batch == Some(true);
-                let subscribing =
-                    handler::subscribe(service, database.as_deref(), subject, timeout_ms, takes_batches);
+            (Request::Subscribe(request), _) => {
+                let subscribing = handler::subscribe(service, request);
                 let subscribed = client.attend(subscribing).await?.map(|new| *worker = Some(new));
                 client.send(subscribed.map(|()| Reply::Empty {})).await
             }

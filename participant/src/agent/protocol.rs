@@ -22,7 +22,7 @@ use crate::stores::sql::ReplicationError;
 use crate::transaction::{self, TransactionHandle};
 
 /// The version of the protocol. `participant/sdk/protocol.md` says when it changes.
-pub const VERSION: u32 = 5;
+pub const VERSION: u32 = 6;
 
 /// A database that had less time than this to begin a transaction may only be busy.
 const MIN_ENLIST_TIMEOUT_MS: u64 = 2000;
@@ -78,14 +78,7 @@ pub(super) enum Request {
     HookFailed {
         expired: bool,
     },
-    Subscribe {
-        database: Option<String>,
-        #[serde(flatten)]
-        subject: Subject,
-        timeout_ms: Option<u64>,
-        /// Whether the handler of a topic takes several messages at once.
-        batch: Option<bool>,
-    },
+    Subscribe(Subscribe),
     Next,
     Published {
         database: Option<String>,
@@ -280,6 +273,19 @@ pub(super) enum Subject {
     Step(String),
 }
 
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(super) struct Subscribe {
+    pub(super) database: Option<String>,
+    #[serde(flatten)]
+    pub(super) subject: Subject,
+    pub(super) timeout_ms: Option<u64>,
+    /// Whether the handler of a topic takes several messages at once.
+    pub(super) batch: Option<bool>,
+    /// The handler is the initiator of a global transaction.
+    pub(super) transactional: Option<bool>,
+}
+
 /// An error in the application.
 #[derive(Debug, Default, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -298,6 +304,8 @@ pub(super) struct AppError {
     pub(super) overloaded: bool,
     /// The message or step needs an operator.
     pub(super) permanent: bool,
+    /// The handler has run for too long, now or in an attempt that has not ended.
+    pub(super) timed_out: bool,
     /// Set if it occurred while the SDK was getting a connection or running a `begin` script: the time that was left for that.
     pub(super) enlist_timeout_ms: Option<u64>,
     /// The request of a call has not left the application.
@@ -310,6 +318,15 @@ impl AppError {
         Self {
             message,
             ..Self::default()
+        }
+    }
+
+    pub(super) fn timeout(limit: Duration) -> Self {
+        Self {
+            timed_out: true,
+            ..Self::new(format!(
+                "the handler timed out after {limit:?}; if it needs longer, raise its timeout"
+            ))
         }
     }
 

@@ -7,6 +7,7 @@ use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use synod_participant_core::inbox::MAX_BATCH_LEN;
+use synod_proto::ids::Gtid;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -48,6 +49,22 @@ pub(super) enum JobResult {
     /// It reports success without such a proof.
     Succeeded,
     Failed(AppError),
+    /// The coordinator has committed the transaction of a transactional consumer. Its databases may not have yet.
+    Decided(Gtid),
+    FailedInTransaction {
+        error: SendError,
+        may_have_run_step: bool,
+    },
+}
+
+/// What a worker's handler takes, and in which kind of transaction it runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WorkerKind {
+    /// One message, confirm or cancel.
+    Single,
+    Batch,
+    /// One message, as the initiator of a global transaction.
+    Transactional,
 }
 
 /// A job belongs to the worker that succeeds in sending on this channel. Closing it withdraws the job.
@@ -67,19 +84,26 @@ pub(super) struct JobQueue {
 pub(super) struct Worker {
     pub(super) queue: Arc<JobQueue>,
     pub(super) handler_timeout: Duration,
-    _connected: CountGuard,
-    /// Set if its handler takes only one message.
-    without_batches: Option<CountGuard>,
+    pub(super) kind: WorkerKind,
+    _counts: Vec<CountGuard>,
 }
 
 impl Worker {
-    pub(super) fn new(queue: Arc<JobQueue>, handler_timeout: Duration, takes_batches: bool) -> Self {
+    pub(super) fn new(queue: Arc<JobQueue>, handler_timeout: Duration, kind: WorkerKind) -> Self {
+        let mut counts = Vec::new();
+        if kind == WorkerKind::Transactional {
+            counts.push(queue.workers.add(|counts| &mut counts.transactional));
+        }
+        if kind != WorkerKind::Batch {
+            counts.push(queue.workers.add(|counts| &mut counts.without_batches));
+        }
+        // It is counted last and ends first, so the other counts are complete while it is connected.
+        counts.insert(0, queue.workers.add(|counts| &mut counts.connected));
         Self {
-            without_batches: (!takes_batches)
-                .then(|| queue.workers.add(|counts| &mut counts.without_batches)),
-            _connected: queue.workers.add(|counts| &mut counts.connected),
             queue,
             handler_timeout,
+            kind,
+            _counts: counts,
         }
     }
 
@@ -92,7 +116,7 @@ impl Worker {
             if pickup.send(()).is_err() {
                 continue;
             }
-            if job.records.len() <= 1 || self.without_batches.is_none() {
+            if job.records.len() <= 1 || self.kind == WorkerKind::Batch {
                 return job;
             }
             // The batch was formed before this worker connected. Its messages are now handed out one by one.
@@ -151,6 +175,12 @@ impl JobQueue {
 
     pub(super) fn capacity(&self) -> usize {
         JOBS_PER_WORKER * self.workers.counts().connected.max(1)
+    }
+
+    /// Returns whether a global transaction may have applied one of the topic's messages.
+    pub(super) fn may_be_transactional(&self) -> bool {
+        let counts = self.workers.counts();
+        counts.transactional > 0 || counts.connected == 0
     }
 
     /// Returns the number of messages that every worker accepts in one job.
@@ -270,6 +300,9 @@ impl StepSink {
             JobResult::Committed | JobResult::Succeeded => Ok(()),
             JobResult::Failed(error) if error.permanent => Err(SendError::permanent(error)),
             JobResult::Failed(error) => Err(SendError::unavailable(error)),
+            JobResult::Decided(_) | JobResult::FailedInTransaction { .. } => {
+                unreachable!("only a topic has transactional workers")
+            }
         }
     }
 }

@@ -29,8 +29,10 @@ pub(super) enum Reply {
     Authenticated {
         proof: String,
     },
-    /// Opens the scope of an initiator or a callee.
+    /// Opens the scope of an initiator or a callee. Only a transactional consumer's has a job.
     Transaction {
+        #[serde(flatten)]
+        job: Option<JobDescription>,
         #[cfg_attr(test, schemars(with = "String"))]
         gtid: Gtid,
         timeout_ms: u64,
@@ -204,10 +206,8 @@ pub(super) fn encode(seq: u64, result: &Result<Reply, Failure>, report: Option<&
     };
     let mut encoded = serde_json::to_vec(&line).expect("every reply is an object with strings as keys");
     encoded.push(b'\n');
-    if let Ok(Reply::Handler {
-        job: Some(JobDescription::Messages(messages)),
-        ..
-    }) = result
+    if let Ok(Reply::Handler { job, .. } | Reply::Transaction { job, .. }) = result
+        && let Some(JobDescription::Messages(messages)) = job
     {
         for message in messages {
             encoded.extend_from_slice(&message.body);

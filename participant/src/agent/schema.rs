@@ -20,7 +20,7 @@ const REPLIES: [(&str, &[&str]); 23] = [
     ("await_commit", &["Resolved", "Empty"]),
     ("hook_failed", &["Empty"]),
     ("subscribe", &["Empty"]),
-    ("next", &["Handler", "Empty"]),
+    ("next", &["Handler", "Transaction", "Empty"]),
     ("published", &["Empty"]),
     ("barrier", &["Handler", "BarrierDone"]),
     ("independent", &["Independent"]),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use synod_participant_core::inbox::{BatchError, HandlerFailure, InboxAction, decide};
+use synod_participant_core::inbox::{BatchError, InboxAction, decide};
 use tokio_util::sync::CancellationToken;
 
 use super::duplicates::{DuplicateFinder, StoredRow};
@@ -12,6 +12,7 @@ use super::protocol::AppError;
 use super::queue::{JobQueue, JobResult};
 use super::reply::JobDescription;
 use crate::error::BoxError;
+use crate::inbox::transactional::limit_rate_of_steps;
 use crate::inbox::{Delivery, ExternalHandler, variant};
 use crate::outbox::SendError;
 use crate::stores::sql::scripts::MessageIdentity;
@@ -137,7 +138,7 @@ impl TopicHandler {
             let action = decide(delivery, row.compared_with(&record), row.horizon, is_variant);
             match action.map_err(message_error)? {
                 InboxAction::Apply => return Ok(Some(record)),
-                InboxAction::Skip => return Ok(None),
+                InboxAction::Skip => return self.await_applied(&record).await.map(|()| None),
                 InboxAction::LookUpVariant => (record, is_variant) = (variant(delivery), true),
             }
             let identity = [MessageIdentity::of(&record)];
@@ -152,16 +153,37 @@ impl TopicHandler {
             Ok(JobResult::Succeeded) => message_error(SendError::rejected(
                 "the handler reported success, but committed nothing; it must enlist its database",
             )),
-            Ok(JobResult::Failed(error)) => classify(error, records[0].attempt),
+            Ok(JobResult::Failed(error)) => classify(error),
+            Ok(JobResult::Decided(gtid)) => {
+                return self.queue.database.await_completion(gtid).await.map_err(outage);
+            }
+            Ok(JobResult::FailedInTransaction {
+                error,
+                may_have_run_step,
+            }) => {
+                limit_rate_of_steps(may_have_run_step).await;
+                message_error(error)
+            }
             Err(error) => message_error(error),
         };
         let identities = Vec::from_iter(records.iter().map(MessageIdentity::of));
         let rows = self.duplicates.find_now(&identities).await.map_err(outage)?;
         let is_applied =
             |(record, row): (&Delivery, StoredRow)| row.compared_with(record).proves_applied(record);
-        match records.iter().zip(rows).all(is_applied) {
-            true => Ok(()),
-            false => Err(error),
+        if !records.iter().zip(rows).all(is_applied) {
+            return Err(error);
+        }
+        for record in records.iter() {
+            self.await_applied(record).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the global transaction that has applied a message is complete, if there is one (T39).
+    async fn await_applied(&self, record: &Delivery) -> Result<(), BatchError> {
+        match self.queue.may_be_transactional() {
+            true => self.queue.database.await_applied(record).await.map_err(outage),
+            false => Ok(()),
         }
     }
 
@@ -170,17 +192,13 @@ impl TopicHandler {
     }
 }
 
-fn classify(error: AppError, attempt: u32) -> BatchError {
-    let failure = match &error {
-        error if error.is_outage() => HandlerFailure::Outage,
-        error if error.permanent => HandlerFailure::Permanent,
-        error if error.is_transient() => HandlerFailure::Transient,
-        _ => HandlerFailure::Other,
-    };
-    let error = SendError::new(failure.error_kind(attempt), error);
-    match failure {
-        HandlerFailure::Outage => outage(error),
-        _ => message_error(error),
+fn classify(error: AppError) -> BatchError {
+    match error {
+        error if error.is_outage() => outage(SendError::unavailable(error)),
+        error if error.permanent => message_error(SendError::permanent(error)),
+        error if error.timed_out => message_error(SendError::timed_out(error)),
+        error if error.is_transient() => message_error(SendError::unavailable(error)),
+        error => message_error(SendError::rejected(error)),
     }
 }
 

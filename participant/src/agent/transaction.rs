@@ -19,7 +19,7 @@ use super::protocol::{
     AppError, Begin, BranchReports, Failure, FailureKind, Headers, Request, RouteFields, TIMER_SLACK,
     UndoneWork,
 };
-use super::reply::{Reply, ResolvedOutcome, ScopeReport, millis};
+use super::reply::{JobDescription, Reply, ResolvedOutcome, ScopeReport, millis};
 use super::service::Service;
 use super::{hooks, retry};
 use crate::call::{CONTEXT_HEADER, OutgoingCall, VOTES_HEADER};
@@ -71,6 +71,26 @@ enum WorkEnd {
     Rejected(Failure),
 }
 
+/// How an initiator's scope has ended.
+pub(super) enum InitiatorEnd {
+    Committed {
+        visible: bool,
+    },
+    CommitFailed(Error),
+    /// With the application's own error, unless the agent has failed the work.
+    WorkFailed(Failure, Option<AppError>),
+}
+
+impl InitiatorEnd {
+    pub(super) fn into_reply(self) -> Result<Reply, Failure> {
+        match self {
+            Self::Committed { visible } => Ok(Reply::Committed { visible }),
+            Self::CommitFailed(error) => Err(error.into()),
+            Self::WorkFailed(failure, _) => Err(failure),
+        }
+    }
+}
+
 /// Serves `begin` and its scope.
 pub(super) async fn initiate(
     service: &Service,
@@ -103,35 +123,49 @@ pub(super) async fn initiate(
         txn.label(key, value);
     }
     let handle = TransactionHandle::clone(&txn);
-    let mut work = Work::new(service, &handle, Some(&txn), begin.headers);
-    let ended = work.run(client).await;
+    let running = run_initiator(service, client, txn, begin.headers, None);
+    let ending = running.instrument(span).await?;
+    send_end(client, &handle, ending.into_reply(), None).await
+}
+
+/// Serves an initiator's scope, from the reply that opens it until the outcome. The caller replies to `end`.
+pub(super) async fn run_initiator(
+    service: &Service,
+    client: &mut Client,
+    txn: Transaction,
+    trace: Headers,
+    job: Option<JobDescription>,
+) -> Result<InitiatorEnd, ConnectionClosed> {
+    let handle = TransactionHandle::clone(&txn);
+    let mut work = Work::new(service, &handle, Some(&txn), trace);
+    let ended = work.run(client, job).await;
     // The locks are held until the outcome.
     let (branches, _locks) = work.close();
-    let failure = match ended {
-        Ok(WorkEnd::Prepared) => match txn.commit().instrument(span).await {
+    let ending = match ended {
+        Ok(WorkEnd::Prepared) => match txn.commit().await {
             Ok(committed) => {
                 let visible = committed.is_visible();
-                return send_end(client, &handle, Ok(Reply::Committed { visible }), None).await;
+                return Ok(InitiatorEnd::Committed { visible });
             }
-            Err(error) => Ok(error.into()),
+            Err(error) => Ok(InitiatorEnd::CommitFailed(error)),
         },
         Ok(WorkEnd::Failed(error)) => {
             // The abort discards what the scope knows about its waits.
             let failure = explain(&handle, &branches.begun, &error).await;
             _ = timeout(ROLLBACK_WAIT, txn.abort(&error.to_string())).await;
-            Ok(failure)
+            Ok(InitiatorEnd::WorkFailed(failure, Some(error)))
         }
         Ok(WorkEnd::Rejected(failure)) => {
             _ = timeout(ROLLBACK_WAIT, txn.abort(&failure.message)).await;
-            Ok(failure)
+            Ok(InitiatorEnd::WorkFailed(failure, None))
         }
         Err(ConnectionClosed) => {
             _ = timeout(ROLLBACK_WAIT, txn.abort(DISCONNECTED)).await;
             Err(ConnectionClosed)
         }
     };
-    _ = timeout(ROLLBACK_WAIT, branches.roll_back(failure.is_ok())).await;
-    send_end(client, &handle, Err(failure?), None).await
+    _ = timeout(ROLLBACK_WAIT, branches.roll_back(ending.is_ok())).await;
+    ending
 }
 
 /// Serves `resolve`.
@@ -178,7 +212,11 @@ pub(super) async fn join(
     let mut is_connected = true;
     // The error is classified before the votes are taken, which say whether it is retryable.
     let working = async {
-        let failure = match work.run(client).await.inspect_err(|_| is_connected = false)? {
+        let failure = match work
+            .run(client, None)
+            .await
+            .inspect_err(|_| is_connected = false)?
+        {
             WorkEnd::Prepared => return Ok(None),
             WorkEnd::Failed(error) => explain(&call, &work.branches.begun, &error).await,
             WorkEnd::Rejected(failure) => failure,
@@ -210,7 +248,7 @@ pub(super) async fn join(
     send_end(client, &call, reply?, Some(header_strings(&headers))).await
 }
 
-async fn send_end(
+pub(super) async fn send_end(
     client: &mut Client,
     txn: &TransactionHandle,
     reply: Result<Reply, Failure>,
@@ -297,13 +335,18 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Replies to `begin` or `join`, and serves requests until the work ends.
+    /// Replies to `begin`, `join` or `next`, and serves requests until the work ends.
     ///
     /// If the agent has to exit first, the scope ends with an error. The application finds the reply to `end` waiting, and so
     /// knows that nothing has committed, although no agent may be left to ask.
-    async fn run(&mut self, client: &mut Client) -> Result<WorkEnd, ConnectionClosed> {
+    async fn run(
+        &mut self,
+        client: &mut Client,
+        job: Option<JobDescription>,
+    ) -> Result<WorkEnd, ConnectionClosed> {
         let _open = self.service.open_scope();
         let opening = Reply::Transaction {
+            job,
             gtid: self.txn.gtid(),
             timeout_ms: self.remaining_ms(),
             lock_timeout_ms: millis(self.service.lock_timeout),

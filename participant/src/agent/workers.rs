@@ -11,6 +11,8 @@ pub(super) struct WorkerCounts {
     pub(super) connected: usize,
     /// Those of the connected ones whose handler takes only one message.
     pub(super) without_batches: usize,
+    /// Those of these whose handler is the initiator of a transaction.
+    pub(super) transactional: usize,
     /// Waiting for a job.
     pub(super) idle: usize,
     /// Running a handler, within its timeout.

@@ -7,7 +7,7 @@ use axum_core::extract::Request;
 use axum_core::response::{IntoResponse as _, Response};
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
-use http::header::{ALLOW, CONTENT_LENGTH, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::header::{ALLOW, CONNECTION, CONTENT_LENGTH, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode};
 use synod_participant_core::inbox::{FORCE_ADVICE, ID_CONFLICT};
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
@@ -23,6 +23,9 @@ pub(super) const FORCED_HEADER: &str = "synod-forced";
 
 /// Marks an inbox's 422, which no retry can fix. Another webhook may mean anything by that status.
 pub(super) const PERMANENT_HEADER: &str = "synod-permanent";
+
+/// Marks a 500 whose cause is the handler's timeout.
+pub(super) const TIMEOUT_HEADER: &str = "synod-timeout";
 
 /// The headers that describe a request or its sender, and not the message.
 pub(super) const TRANSPORT_HEADERS: [&str; 10] = [
@@ -121,12 +124,12 @@ impl InboxRoute {
         let origin = request.headers().get("webhook-request-origin").cloned();
         let is_handshake = request.method() == Method::OPTIONS;
         let handled = match self.access.authorize(request.headers(), request.extensions()) {
-            Ok(()) if is_handshake => Ok(()),
+            Ok(()) if is_handshake => Ok(StatusCode::NO_CONTENT.into_response()),
             Ok(()) if request.method() == Method::POST => self.apply(request).await,
             Ok(()) => Err((StatusCode::METHOD_NOT_ALLOWED, "use POST".into())),
             Err(denial) => Err(denial),
         };
-        let mut response = handled.map(|()| StatusCode::NO_CONTENT).into_response();
+        let mut response = handled.into_response();
         let (status, headers) = (response.status(), response.headers_mut());
         headers.insert(ALLOW, HeaderValue::from_static("OPTIONS, POST"));
         match (status, origin) {
@@ -135,6 +138,10 @@ impl InboxRoute {
             }
             (StatusCode::UNPROCESSABLE_ENTITY, _) => {
                 _ = headers.insert(PERMANENT_HEADER, HeaderValue::from_static("true"));
+            }
+            // The sender's next connection may lead to a newer version of this service.
+            (StatusCode::INTERNAL_SERVER_ERROR, _) => {
+                _ = headers.insert(CONNECTION, HeaderValue::from_static("close"))
             }
             (StatusCode::SERVICE_UNAVAILABLE, _) => _ = headers.insert(RETRY_AFTER, 1.into()),
             (StatusCode::NO_CONTENT, Some(origin)) if is_handshake => {
@@ -146,20 +153,22 @@ impl InboxRoute {
         response
     }
 
-    async fn apply(&self, request: Request) -> Result<(), Rejection> {
+    async fn apply(&self, request: Request) -> Result<Response, Rejection> {
         let is_from_outbox = request.headers().contains_key(ATTEMPT_HEADER);
-        let applied = self.inbox.send(vec![self.decode(request).await?]).await;
-        applied.map_err(|error| {
-            let status = match error.kind {
-                SendErrorKind::Unavailable | SendErrorKind::Interrupted => StatusCode::SERVICE_UNAVAILABLE,
-                SendErrorKind::Rejected => StatusCode::INTERNAL_SERVER_ERROR,
-                SendErrorKind::Permanent => StatusCode::UNPROCESSABLE_ENTITY,
-            };
-            match is_from_outbox {
-                true => (status, error.reason),
-                false => (status, advise_other_sender(error.reason)),
-            }
-        })
+        let Err(error) = self.inbox.send(vec![self.decode(request).await?]).await else {
+            return Ok(StatusCode::NO_CONTENT.into_response());
+        };
+        let status = match error.kind {
+            SendErrorKind::Unavailable | SendErrorKind::Interrupted => StatusCode::SERVICE_UNAVAILABLE,
+            SendErrorKind::Rejected => StatusCode::INTERNAL_SERVER_ERROR,
+            SendErrorKind::Permanent => StatusCode::UNPROCESSABLE_ENTITY,
+        };
+        let timeout_header = error.is_timeout.then_some([(TIMEOUT_HEADER, "true")]);
+        let reason = match is_from_outbox {
+            true => error.reason,
+            false => advise_other_sender(error.reason),
+        };
+        Ok((status, timeout_header, reason).into_response())
     }
 
     async fn decode(&self, request: Request) -> Result<Delivery, Rejection> {

@@ -13,7 +13,7 @@ use reqwest::{Client, ClientBuilder, Url, redirect};
 use synod_proto::secrets;
 use tokio::time::Instant;
 
-use super::route::{ATTEMPT_HEADER, FORCED_HEADER, PERMANENT_HEADER, TRANSPORT_HEADERS};
+use super::route::{ATTEMPT_HEADER, FORCED_HEADER, PERMANENT_HEADER, TIMEOUT_HEADER, TRANSPORT_HEADERS};
 use super::wire;
 use crate::error::BoxError;
 use crate::error::text::error_message;
@@ -163,7 +163,9 @@ impl HttpSink {
             "the webhook responded with {status} {}",
             String::from_utf8_lossy(&text)
         );
-        Err(SendError::new(kind, reason.trim_end()))
+        let mut error = SendError::new(kind, reason.trim_end());
+        error.is_timeout = response.headers().contains_key(TIMEOUT_HEADER);
+        Err(error)
     }
 
     /// Returns the URL of a topic, unless it is paused.

@@ -167,6 +167,17 @@ impl MessageAdmin for AdminService {
         Ok(counted(discarded.await?))
     }
 
+    async fn discard_dead_letters(
+        &self,
+        request: Request<v1::ChangeMessagesRequest>,
+    ) -> Result<Response<v1::ChangeMessagesResponse>, Status> {
+        let request = self.authorize_change(request, "discard dead letters")?;
+        let (admin, filter) = self.select(request.selector);
+        let (consumer, topic) = (required("consumer", filter.consumer)?, filter.topic.as_deref());
+        let discarded = admin.discard_dead_letters(&consumer, topic, &request.author, &request.reason);
+        Ok(counted(discarded.await?))
+    }
+
     async fn cancel(
         &self,
         request: Request<v1::ChangeMessagesRequest>,

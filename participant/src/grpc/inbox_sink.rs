@@ -10,6 +10,7 @@ use synod_proto::v1;
 use synod_proto::v1::inbox_client::InboxClient;
 use synod_proto::wire::{DeliverRequest, DeliverResponse, RunResult, check_delivery, max_encoded_bytes};
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, ConnectError, Status, Streaming};
 
@@ -23,6 +24,9 @@ use crate::tls::Tls;
 /// because handlers may block the consumer's runtime for a while.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// After a rejection, a connection of this age is replaced. The next one may lead to a newer version of the consumer.
+const MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
 /// The space for runs in a request, which also carries two names.
 const MAX_RUN_BYTES: usize = MAX_MESSAGE_BYTES - 2 * (MAX_TOPIC_BYTES + 8);
@@ -61,8 +65,8 @@ struct RemoteInbox {
     name: String,
     connector: Connector,
     endpoint: Endpoint,
-    /// Created on first use, and again after a denial.
-    channel: Mutex<Option<Channel>>,
+    /// Created on first use, and again after a denial or a rejection. It has the time of its creation.
+    channel: Mutex<Option<(Channel, Instant)>>,
 }
 
 /// A run, or a part of one, that fits in a request.
@@ -310,6 +314,13 @@ impl RemoteInbox {
                 };
                 let run = awaited.get_mut(index).and_then(|run| run.take_if(is_possible));
                 let run = run.ok_or_else(|| self.invalid_response("a result does not match the request"))?;
+                if result
+                    .as_ref()
+                    .is_err_and(|error| error.kind == SendErrorKind::Rejected)
+                {
+                    self.channel()
+                        .take_if(|(_, created_at)| created_at.elapsed() >= MIN_CONNECTION_AGE);
+                }
                 let _ = run.reply.send(result);
             }
         }
@@ -322,8 +333,8 @@ impl RemoteInbox {
     ) -> Result<Streaming<v1::DeliverResponse>, SendError> {
         let inbox = self.name.clone();
         let request = v1::DeliverRequest::from(DeliverRequest { inbox, topic, runs });
-        let connect = || self.connector.connect_lazy(&self.endpoint);
-        let channel = self.channel().get_or_insert_with(connect).clone();
+        let connect = || (self.connector.connect_lazy(&self.endpoint), Instant::now());
+        let (channel, _) = self.channel().get_or_insert_with(connect).clone();
         let status = match InboxClient::new(channel).deliver(request).await {
             Ok(response) => return Ok(response.into_inner()),
             Err(status) => status,
@@ -342,7 +353,7 @@ impl RemoteInbox {
         }))
     }
 
-    fn channel(&self) -> MutexGuard<'_, Option<Channel>> {
+    fn channel(&self) -> MutexGuard<'_, Option<(Channel, Instant)>> {
         self.channel.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -6,19 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
-use synod_participant_core::inbox::{BatchError, DeduplicationRow, HandlerFailure, HandlerInput, admit};
-use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::task::AbortOnDropHandle;
+use synod_participant_core::inbox::{BatchError, DeduplicationRow, HandlerInput, admit};
+use tokio::time::{Instant, timeout_at};
 use tracing::Instrument as _;
 
+use super::hung::{HungHandlers, panicked};
 use super::store::{InboxStore, digest};
+use super::transactional::{self, TransactionalHandler};
 use super::{Delivery, ExternalHandler, HandlerTransaction, KEPT_TRANSACTION};
 use crate::confinement::{WorkKind, confine};
-use crate::error::BoxError;
 use crate::error::text::error_message;
-use crate::outbox::{SendError, SendErrorKind};
+use crate::error::{BoxError, ErrorClass};
+use crate::outbox::SendError;
 use crate::resource::{ResourceError, RetryAdvice};
 use crate::trace::{PendingSpan, spans};
+use crate::transaction::Attached;
 
 /// Time limit for all handlers of a shared transaction. The one that exceeds it is cancelled and runs again alone, so
 /// that it does not hold up the other keys.
@@ -34,6 +36,8 @@ pub(super) type Handler<S> = Arc<
 /// How the deliveries of a topic are applied.
 pub(super) enum Applier<S: InboxStore> {
     Handler(HandlerInput, Handler<S>),
+    /// Takes one delivery at a time.
+    Transactional(Attached<S>, TransactionalHandler),
     #[cfg_attr(
         not(feature = "agent"),
         expect(dead_code, reason = "only the agent has such handlers")
@@ -45,13 +49,14 @@ impl<S: InboxStore> Applier<S> {
     pub(super) fn input(&self) -> HandlerInput {
         match self {
             Self::Handler(input, _) => *input,
+            Self::Transactional(..) => HandlerInput::Message,
             Self::External(_) => HandlerInput::Batch,
         }
     }
 
     pub(super) fn external(&self) -> Option<&Arc<dyn ExternalHandler>> {
         match self {
-            Self::Handler(..) => None,
+            Self::Handler(..) | Self::Transactional(..) => None,
             Self::External(external) => Some(external),
         }
     }
@@ -63,35 +68,38 @@ pub(super) async fn apply_with_handler<S: InboxStore>(
     inbox: &str,
     deliveries: &[&Delivery],
     applier: &Applier<S>,
-    handler_timeout: Duration,
+    hung: &HungHandlers,
 ) -> Result<usize, BatchError> {
+    let failed = |error| BatchError {
+        index: Some(0),
+        error,
+    };
+    if let [delivery] = deliveries {
+        hung.check(delivery).map_err(failed)?;
+    }
+    let handler_timeout = hung.handler_timeout;
     let (input, handler) = match applier {
         Applier::Handler(input, handler) => (*input, handler),
+        Applier::Transactional(database, handler) => {
+            let span = PendingSpan::new(spans::process(inbox, deliveries[0]));
+            let applying = transactional::apply(database, inbox, deliveries[0], handler, hung);
+            return span.run(applying).await.map_err(failed);
+        }
         Applier::External(external) => return external.apply(deliveries).await,
     };
     let run = |messages: Vec<Delivery>, tx| {
-        let (handler, attempt) = (handler.clone(), messages[0].attempt);
+        let handler = handler.clone();
         // Formatting the error runs the application's code too.
         let handling = async move {
             confine(WorkKind::Handler, async { handler(messages, tx).await })
                 .await
                 .unwrap_or_else(|error| Err(error.into()))
-                .map_err(|error| classify_handler_error(error, attempt))
+                .map_err(classify_handler_error)
         };
         crate::panic::catch(handling).map(|handled| handled.unwrap_or_else(|panic| Err(panicked(&panic))))
     };
-    if deliveries.len() == 1 {
-        // In a task of its own, the handler times out even if it blocks its thread.
-        let handle = |messages, tx| {
-            let task = AbortOnDropHandle::new(tokio::spawn(run(messages, tx).in_current_span()));
-            timeout(handler_timeout, task).map(move |joined| match joined {
-                Ok(Ok(handled)) => handled,
-                Ok(Err(error)) => Err(panicked(&crate::panic::panic_message(error))),
-                Err(_) => Err(SendError::rejected(format!(
-                    "the handler timed out after {handler_timeout:?}"
-                ))),
-            })
-        };
+    if let [delivery] = deliveries {
+        let handle = |messages, tx| hung.run(delivery, run(messages, tx));
         return apply(store, inbox, deliveries, handler_timeout, input, handle).await;
     }
     let mut deadline = None;
@@ -104,10 +112,6 @@ pub(super) async fn apply_with_handler<S: InboxStore>(
         })
     };
     apply(store, inbox, deliveries, handler_timeout, input, handle).await
-}
-
-fn panicked(message: &str) -> SendError {
-    SendError::rejected(format!("the handler panicked: {message}"))
 }
 
 /// Applies those of the deliveries that are not duplicates, in order and atomically. `handle` runs the handler, with
@@ -162,7 +166,7 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     for &index in &indexes {
         admit(deliveries[index], found.horizon, is_conflict).map_err(|error| failed(Some(index), error))?;
     }
-    let (duplicate_count, attempt) = (deliveries.len() - indexes.len(), deliveries[0].attempt);
+    let duplicate_count = deliveries.len() - indexes.len();
     let calls = indexes.chunks(match input {
         HandlerInput::Message => 1,
         HandlerInput::Batch => deliveries.len(),
@@ -180,14 +184,14 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     for indexes in calls {
         if previous.is_some() {
             let continued = S::between_deliveries(&mut tx).await;
-            continued.map_err(|error| failed(previous, classify_commit_error(&error, attempt)))?;
+            continued.map_err(|error| failed(previous, classify_commit_error(&error)))?;
         }
         previous = indexes.last().copied();
         let messages = Vec::from_iter(indexes.iter().map(|&index| deliveries[index].clone()));
         let start_span =
             |message| PendingSpan::with_default_error(spans::process(inbox, message), NOT_COMMITTED);
         let mut spans = Vec::from_iter(messages.iter().map(start_span));
-        let handling = HandlerTransaction::lend(tx, |tx| handle(messages, tx));
+        let handling = HandlerTransaction::lend(store, tx, |tx| handle(messages, tx));
         let (handled, returned) = handling.instrument(spans[0].span().clone()).await;
         if let Err(error) = handled {
             spans.iter_mut().for_each(|span| span.fail(&error));
@@ -200,7 +204,7 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     for mut span in handled_spans {
         span.set_result(&committed);
     }
-    committed.map_err(|error| failed(None, classify_commit_error(&error, attempt)))?;
+    committed.map_err(|error| failed(None, classify_commit_error(&error)))?;
     Ok(duplicate_count)
 }
 
@@ -215,7 +219,7 @@ pub(crate) fn variant(delivery: &Delivery) -> Delivery {
 
 /// Determines whether a handler's error counts as an attempt.
 #[must_use]
-pub fn classify_handler_error(error: BoxError, attempt: u32) -> SendError {
+pub fn classify_handler_error(error: BoxError) -> SendError {
     let error = ResourceError::from_driver_error(error).map_or_else(|error| error, BoxError::from);
     if let Some(error) = error.downcast_ref::<SendError>() {
         return error.clone();
@@ -227,33 +231,17 @@ pub fn classify_handler_error(error: BoxError, attempt: u32) -> SendError {
     {
         return SendError::unavailable(format!("the handler cannot log in to a database: {reason}"));
     }
-    let failure = match is_transient(&*error) {
-        true => HandlerFailure::Transient,
-        false => HandlerFailure::Other,
-    };
-    match failure.error_kind(attempt) {
-        SendErrorKind::Unavailable => {
-            SendError::unavailable(format!("the handler got a transient database error: {reason}"))
-        }
-        kind => SendError::new(kind, reason),
+    match is_transient(&*error) {
+        true => SendError::unavailable(format!("the handler got a retryable error: {reason}")),
+        false => SendError::rejected(reason),
     }
 }
 
-fn classify_commit_error(error: &ResourceError, attempt: u32) -> SendError {
-    // A handler can break an SQL connection and ignore the error. A full disk in redb shows only at the commit.
-    #[cfg(any(feature = "postgres", feature = "mysql"))]
-    let may_be_handler = crate::error::caused_by::<sqlx::Error>(error).is_some();
-    #[cfg(not(any(feature = "postgres", feature = "mysql")))]
-    let may_be_handler = false;
-    let failure = match is_transient(error) {
-        true if may_be_handler => HandlerFailure::Transient,
-        true => HandlerFailure::Outage,
+fn classify_commit_error(error: &ResourceError) -> SendError {
+    match is_transient(error) {
+        true => database_unavailable(error),
         // The handler violated a deferred constraint, ended the transaction, or ignored an error that had ended it.
-        false => HandlerFailure::Other,
-    };
-    match failure.error_kind(attempt) {
-        SendErrorKind::Unavailable => database_unavailable(error),
-        kind => SendError::new(kind, format!("cannot commit the handler's transaction: {error}")),
+        false => SendError::rejected(format!("cannot commit the handler's transaction: {error}")),
     }
 }
 
@@ -261,15 +249,16 @@ pub(crate) fn database_unavailable(error: &ResourceError) -> SendError {
     SendError::unavailable(format!("the inbox's database is unavailable: {error}"))
 }
 
-/// Returns whether the database could do the same work later: after a lock wait, a conflict or an outage.
+/// Returns whether the same work may succeed later: after a lock wait, a conflict or an outage.
 fn is_transient(error: &(dyn Error + 'static)) -> bool {
     #[cfg(any(feature = "postgres", feature = "mysql"))]
     if crate::error::caused_by(error).is_some_and(crate::error::sql::is_fault_of_handler) {
         return false;
     }
     match crate::error::caused_by::<ResourceError>(error) {
+        None => ErrorClass::of(error) == ErrorClass::Transient,
         // `RolledBack` means that the handler ignored an earlier error, or abandoned a query.
-        None | Some(ResourceError::RolledBack { .. }) => false,
+        Some(ResourceError::RolledBack { .. }) => false,
         Some(ResourceError::Closed) => true,
         Some(error) => error.retry_advice() != RetryAdvice::Permanent,
     }

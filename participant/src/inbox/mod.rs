@@ -31,7 +31,8 @@
 //!
 //! # Guarantees
 //! - **Exactly once** per inbox name, topic, source and id, for effects in this database, including messages that the
-//!   handler publishes. Effects elsewhere may be repeated; pass them the message's id.
+//!   handler publishes. [`InboxBuilder::handle_in_transaction`] extends that to other services. Any other effect may be
+//!   repeated; pass it the message's id.
 //! - **Only duplicates are dropped**, and they are [counted](Inbox::duplicate_count). A message that repeats an id with
 //!   another key or body becomes a dead letter, which `requeue --force` applies.
 //! - **No dependence on timing.** Deduplication rows are pruned after the [retention](InboxBuilder::retention). A
@@ -41,10 +42,9 @@
 //! - **Retries.** If a handler fails, panics or times out, its writes are rolled back and the message is retried until
 //!   it becomes a dead letter. That happens in the sender's outbox. A message from a broker is parked in this database
 //!   instead, where [`Admin::inbox`](crate::outbox::Admin::inbox) and `synod inbox` manage it.
-//! - **Outages cost no attempt**: a database that cannot begin the transaction, or a missing handler. A lock timeout, a
-//!   deadlock or a broken connection in the handler is free only in a message's first five attempts, so a handler that
-//!   always fails ends in a dead letter. Return database errors with `?`, not as text, so that they are recognized. A
-//!   handler can also choose by returning a [`SendError`].
+//! - **Outages cost no attempt**: a missing handler, and any [retryable](crate::is_retryable) error, such as a lock timeout, a
+//!   deadlock or a refused connection. Return errors with `?`, not as text, so that they are recognized. Other errors cost none
+//!   while several keys fail and none succeeds. A handler can also choose by returning a [`SendError`].
 //! - **A slow topic delays no other.** Each topic can always run one transaction, and an inbox uses at most three quarters
 //!   of the database's `max_connections`, which should be at least twice the number of topics. When a topic has committed
 //!   nothing for 1 s, its messages from a broker are parked, and show in `synod inbox status`.
@@ -62,8 +62,8 @@
 //!
 //! Keeping handlers apart costs a round trip per message. A [batch handler](InboxBuilder::handle_batch) avoids it.
 //!
-//! A handler that blocks its thread cannot be cancelled, and holds its transaction's locks. Use
-//! `tokio::task::spawn_blocking`.
+//! A handler that blocks its thread cannot be cancelled, and holds its transaction's locks. Its message's further attempts
+//! fail without running it again. Use `tokio::task::spawn_blocking`.
 
 #[cfg_attr(
     not(feature = "simulation"),
@@ -71,12 +71,14 @@
 )]
 mod apply;
 mod external;
+mod hung;
 mod intake;
 #[cfg(feature = "kafka")]
 mod source_facts;
 #[doc(hidden)]
 pub mod store;
 mod transaction;
+pub(crate) mod transactional;
 mod worker;
 
 /// The inbox's transaction without its tasks and timers, for the simulator. Not part of the public API.
@@ -103,9 +105,11 @@ use crate::outbox::{DeadLetterPolicy, SendError, Sink, check_name};
 use crate::pruning::Pruner;
 use crate::resource::ResourceError;
 use crate::risk::{self, AcceptanceTable, RiskWatch, Usage};
-use crate::transaction::AsDatabase;
+use crate::transaction::{AsDatabase, Attached, Transaction, TransactionOptions};
 use apply::{Applier, Handler};
+use hung::HungHandlers;
 use store::Retention;
+use transactional::TransactionalHandler;
 use worker::{TopicHandle, TopicWorker};
 
 pub use intake::{GAP_TOPIC, Intake};
@@ -175,7 +179,9 @@ impl Inbox {
     ) -> InboxBuilder<S> {
         InboxBuilder {
             store: database.as_database().clone(),
+            attached: database.as_attached().cloned(),
             name: name.into(),
+            has_unattached_handler: false,
             handlers: BTreeMap::new(),
             handler_timeout: DEFAULT_HANDLER_TIMEOUT,
             max_batch_len: MAX_BATCH_LEN,
@@ -277,7 +283,9 @@ impl Sink for Inbox {
 #[must_use = "call `open` to create the inbox"]
 pub struct InboxBuilder<S: InboxStore> {
     store: S,
+    attached: Option<Attached<S>>,
     name: String,
+    has_unattached_handler: bool,
     handlers: BTreeMap<String, Applier<S>>,
     handler_timeout: Duration,
     max_batch_len: usize,
@@ -336,6 +344,54 @@ impl<S: InboxStore> InboxBuilder<S> {
         let handler: Handler<S> = Arc::new(move |messages, tx| Box::pin(handler(messages, tx)));
         self.handlers
             .insert(topic.into(), Applier::Handler(HandlerInput::Batch, handler));
+        self
+    }
+
+    /// Like [`handle`](Self::handle), but the handler is the initiator of a global transaction, so it can make calls, run steps
+    /// and take locks. The message takes effect exactly once in all of that transaction's databases. The inbox's database must
+    /// be [attached](crate::Participant::attach).
+    ///
+    /// The inbox commits the transaction if the handler succeeds, and otherwise aborts it and retries the message. Its deadline
+    /// is the [handler timeout](Self::handler_timeout), and its label `message` has the message's id. The handler is cloned for
+    /// each attempt, so it can be an `async move` closure.
+    ///
+    /// ```no_run
+    /// use synod::stores::redb::RedbDatabase;
+    /// use synod::{Attached, inbox::Inbox};
+    ///
+    /// # async fn run(bookings: Attached<RedbDatabase>, rooms: Attached<RedbDatabase>) -> Result<(), synod::BoxError> {
+    /// let inbox = Inbox::builder(&bookings, "expiry")
+    ///     .handle_in_transaction("booking.expired", async move |message, txn| {
+    ///         let mut tx = txn.begin(&bookings).await?;
+    ///         tx.put("bookings", &message.key, "cancelled").await?;
+    ///         tx.end();
+    ///         let mut tx = txn.begin(&rooms).await?;
+    ///         tx.delete("holds", &message.key).await?;
+    ///         tx.end();
+    ///         Ok(())
+    ///     })
+    ///     .open()
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn handle_in_transaction<F, Fut>(mut self, topic: impl Into<String>, handler: F) -> Self
+    where
+        F: FnOnce(Delivery, Arc<Transaction>) -> Fut + Clone + Send + Sync + 'static,
+        Fut: Future<Output = Result<(), BoxError>> + Send + 'static,
+    {
+        let handler: TransactionalHandler = Arc::new(move |message, txn| {
+            let handler = handler.clone();
+            Box::pin(async move { handler(message, txn).await })
+        });
+        match self.attached.clone() {
+            Some(database) => {
+                _ = self
+                    .handlers
+                    .insert(topic.into(), Applier::Transactional(database, handler))
+            }
+            None => self.has_unattached_handler = true,
+        }
         self
     }
 
@@ -403,6 +459,7 @@ impl<S: InboxStore> InboxBuilder<S> {
         for topic in self.handlers.keys() {
             check_name("topic", topic).map_err(InboxError::Invalid)?;
         }
+        self.check_transactional_handlers()?;
         let tables = self.store.outbox_tables();
         let (table, name) = (tables.acceptances(), self.name.clone());
         let topics = Vec::from_iter(self.handlers.keys().cloned());
@@ -419,15 +476,16 @@ impl<S: InboxStore> InboxBuilder<S> {
             Arc::<AtomicU64>::default(),
         );
         let topics = self.handlers.into_iter().map(|(topic, handler)| {
-            let max_batch_len = match handler.input() {
-                HandlerInput::Message => self.max_batch_len.min(S::MAX_BATCH_LEN),
-                HandlerInput::Batch => self.max_batch_len,
+            let max_batch_len = match (&handler, handler.input()) {
+                (Applier::Transactional(..), _) => 1,
+                (_, HandlerInput::Message) => self.max_batch_len.min(S::MAX_BATCH_LEN),
+                (_, HandlerInput::Batch) => self.max_batch_len,
             };
             let worker = TopicWorker {
                 store: self.store.clone(),
                 inbox: self.name.clone(),
                 handler,
-                handler_timeout: self.handler_timeout,
+                hung: HungHandlers::new(self.handler_timeout),
                 max_batch_len,
                 shared_batches: shared_batches.clone(),
                 duplicate_count: duplicate_count.clone(),
@@ -458,6 +516,25 @@ impl<S: InboxStore> InboxBuilder<S> {
         };
         Ok(Inbox {
             inner: Arc::new(inner),
+        })
+    }
+
+    fn check_transactional_handlers(&self) -> Result<(), InboxError> {
+        if self.has_unattached_handler {
+            let text = "`handle_in_transaction` needs a coordinator; pass the result of `Participant::attach` to `Inbox::builder`";
+            return Err(InboxError::Invalid(text.to_owned()));
+        }
+        let mut handlers = self.handlers.values();
+        if !handlers.any(|handler| matches!(handler, Applier::Transactional(..))) {
+            return Ok(());
+        }
+        let validated = TransactionOptions::default()
+            .deadline(self.handler_timeout)
+            .validate();
+        validated.map_err(|error| {
+            InboxError::Invalid(format!(
+                "the handler timeout is a transaction's deadline: {error}"
+            ))
         })
     }
 }

@@ -13,7 +13,8 @@ use std::ops::DerefMut;
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
-use synod_proto::ids::UnixMillis;
+use synod_participant_core::inbox::DeduplicationRow;
+use synod_proto::ids::{Gtid, UnixMillis};
 
 use super::Delivery;
 use crate::outbox::store::OutboxStore;
@@ -63,6 +64,37 @@ pub trait InboxStore: OutboxStore {
         deliveries: &[&Delivery],
         timeout: Duration,
     ) -> impl Future<Output = Result<(Self::Local, DedupState), ResourceError>> + Send;
+
+    /// Returns the handle whose branches suit [`record_in_branch`](Self::record_in_branch).
+    #[doc(hidden)]
+    #[must_use]
+    fn for_records(self) -> Self {
+        self
+    }
+
+    /// Like [`begin_deliveries`](Self::begin_deliveries), for one delivery and in a branch. A new row stores the gtid.
+    ///
+    /// # Errors
+    /// The branch must be rolled back.
+    #[doc(hidden)]
+    fn record_in_branch(
+        &self,
+        tx: &mut Self::Transaction,
+        inbox: &str,
+        delivery: &Delivery,
+        gtid: Gtid,
+    ) -> impl Future<Output = Result<DedupState, ResourceError>> + Send;
+
+    /// Returns the gtid in a message's committed row, if it has one.
+    ///
+    /// # Errors
+    /// The database is unavailable.
+    #[doc(hidden)]
+    fn transaction_of(
+        &self,
+        inbox: &str,
+        delivery: &Delivery,
+    ) -> impl Future<Output = Result<Option<Gtid>, ResourceError>> + Send;
 
     /// Called before the first of several handlers. Returns whether they can share the transaction, and each still behaves
     /// as in one of its own (T23). If not, each delivery gets its own.
@@ -132,6 +164,16 @@ pub struct Retention {
 }
 
 impl DedupState {
+    /// Returns what was found for the first delivery.
+    #[must_use]
+    pub fn first_row(&self) -> DeduplicationRow {
+        match (self.is_new[0], self.conflict) {
+            (true, _) => DeduplicationRow::Missing,
+            (false, Some(0)) => DeduplicationRow::OtherContent,
+            (false, _) => DeduplicationRow::SameContent,
+        }
+    }
+
     /// `stored` holds the digest in each delivery's row, or `None` if it had no row.
     #[cfg(any(feature = "redb", feature = "postgres", feature = "mysql"))]
     pub(crate) fn new(deliveries: &[&Delivery], stored: &[Option<u64>], horizon: UnixMillis) -> Self {

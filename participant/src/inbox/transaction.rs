@@ -3,13 +3,17 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use synod_proto::ids::MessageId;
+
 use super::store::InboxStore;
+use crate::outbox::{Message, PublishError, publish};
 use crate::resource::Connection;
 
 /// The local transaction of an inbox's or a [barrier](crate::steps::Barrier)'s handler, which dereferences to the store's
 /// connection. It is committed after the handler has returned and dropped it. It is owned, because the handler may run
 /// in its own task.
 pub struct HandlerTransaction<S: InboxStore> {
+    store: S,
     tx: Option<S::Local>,
     /// Receives `tx` on drop.
     slot: Arc<Mutex<Option<S::Local>>>,
@@ -19,17 +23,29 @@ pub struct HandlerTransaction<S: InboxStore> {
 pub(crate) const KEPT_TRANSACTION: &str = "the handler kept its transaction; drop it before returning";
 
 impl<S: InboxStore> HandlerTransaction<S> {
+    /// Like [`Outbox::publish`](crate::outbox::Outbox::publish), on the outbox of the handler's database. A handler needs no
+    /// `Outbox` for it, and so can be a consumer of its own service's.
+    ///
+    /// # Errors
+    /// See [`PublishError`].
+    pub async fn publish(&mut self, message: Message) -> Result<MessageId, PublishError> {
+        let store = self.store.clone();
+        publish(&store, self, message).await
+    }
+
     pub(crate) fn local_mut(&mut self) -> &mut S::Local {
         self.tx.as_mut().expect("held until drop")
     }
 
     /// Runs a handler. Returns its output, and the transaction unless the handler has kept it.
     pub(crate) async fn lend<Fut: Future>(
+        store: &S,
         tx: S::Local,
         handler: impl FnOnce(Self) -> Fut,
     ) -> (Fut::Output, Option<S::Local>) {
         let slot = Arc::new(Mutex::new(None));
         let output = handler(Self {
+            store: store.clone(),
             tx: Some(tx),
             slot: slot.clone(),
         })

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::apply::{Applier, apply_with_handler};
+use super::hung::HungHandlers;
 use super::store::InboxStore;
 use super::{Delivery, ExternalHandler};
 use crate::clock::Clock;
@@ -25,6 +26,9 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a broker's batch waits for busy workers. Kafka evicts a consumer that has not polled for five minutes, and a
 /// rebalance waits for the batch.
 const MAX_EXTERNAL_WAIT: Duration = Duration::from_secs(30);
+
+/// A topic logs at most one failure in this time, because an outage fails every message.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The inbox's end of a [`TopicWorker`], which runs until this is dropped.
 pub(super) struct TopicHandle {
@@ -64,7 +68,7 @@ pub(super) struct TopicWorker<S: InboxStore> {
     pub(super) store: S,
     pub(super) inbox: String,
     pub(super) handler: Applier<S>,
-    pub(super) handler_timeout: Duration,
+    pub(super) hung: HungHandlers,
     pub(super) max_batch_len: usize,
     /// Limits the transactions of all topics, beyond the first of each.
     pub(super) shared_batches: Arc<Semaphore>,
@@ -94,7 +98,7 @@ impl<S: InboxStore> TopicWorker<S> {
         let clock = Clock::start();
         let mut scheduler = Scheduler::<Reply>::new(self.max_batch_len).with_input(self.handler.input());
         let reserved = Arc::new(Semaphore::new(1));
-        let mut batches = FuturesUnordered::new();
+        let (mut batches, mut logged_at) = (FuturesUnordered::new(), None::<Instant>);
         loop {
             while let Ok((reply, run)) = runs.try_recv() {
                 self.submit(&mut scheduler, reply, run);
@@ -125,11 +129,38 @@ impl<S: InboxStore> TopicWorker<S> {
                     if result.is_ok() {
                         progress.send_replace(None);
                     }
+                    if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) && self.log_failure(&batch, &result) {
+                        logged_at = Some(Instant::now());
+                    }
                     scheduler.on_applied(clock.now(), batch, result);
                 }
                 () = clock.sleep_until(scheduler.next_timeout()) => {}
             }
         }
+    }
+
+    /// Logs the failure of a single message, and returns whether there was one. The messages of a larger batch run again alone.
+    fn log_failure(&self, batch: &Batch<Reply>, result: &Result<(), BatchError>) -> bool {
+        let Err(BatchError { error, .. }) = result else {
+            return false;
+        };
+        let [
+            Delivery {
+                topic, id, attempt, ..
+            },
+        ] = batch.deliveries()[..]
+        else {
+            return false;
+        };
+        tracing::warn!(
+            inbox = self.inbox,
+            topic,
+            id,
+            attempt,
+            reason = error.reason,
+            "cannot apply a message"
+        );
+        true
     }
 
     fn submit(&self, scheduler: &mut Scheduler<Reply>, reply: Reply, run: Vec<Delivery>) {
@@ -147,20 +178,14 @@ impl<S: InboxStore> TopicWorker<S> {
         // The permits stand for the inbox's connections.
         let _permit = match self.handler {
             Applier::External(_) => None,
-            Applier::Handler(..) => Some(tokio::select! {
+            Applier::Handler(..) | Applier::Transactional(..) => Some(tokio::select! {
                 biased;
                 permit = reserved.acquire() => permit,
                 permit = self.shared_batches.acquire() => permit,
             }),
         };
         let deliveries = batch.deliveries();
-        let applying = apply_with_handler(
-            &self.store,
-            &self.inbox,
-            &deliveries,
-            &self.handler,
-            self.handler_timeout,
-        );
+        let applying = apply_with_handler(&self.store, &self.inbox, &deliveries, &self.handler, &self.hung);
         let result = crate::panic::catch(applying).await.unwrap_or_else(|panic| {
             let error = SendError::rejected(format!("the inbox panicked: {panic}"));
             Err(BatchError { index: None, error })

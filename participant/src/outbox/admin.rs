@@ -20,7 +20,7 @@ use crate::transaction::AsDatabase;
 /// Number of rows that one transaction changes. Keeps it short, since relays may wait for its locks.
 const PAGE_SIZE: usize = 500;
 
-/// Number of messages of global transactions that get their own audit record when a consumer is unsubscribed, so that
+/// Number of messages of global transactions that get their own audit record when many are discarded at once, so that
 /// their transactions show the discard. Many more would evict the rest of the audit log.
 const MAX_ITEMIZED_DISCARDS: usize = 500;
 
@@ -216,8 +216,27 @@ impl Admin {
         self.delete_message(&copies, "discarded", author, reason).await
     }
 
-    /// Deletes a scheduled message for all its consumers, and returns their number. A message that is already due may
-    /// have been released for some of them, and these still receive it.
+    /// Deletes all dead letters of a consumer, or those of one of its topics, and returns their number.
+    ///
+    /// # Errors
+    /// [`AdminError::NotFound`] for an unknown consumer.
+    pub async fn discard_dead_letters(
+        &self,
+        consumer: &str,
+        topic: Option<&str>,
+        author: &str,
+        reason: &str,
+    ) -> Result<u64, AdminError> {
+        check_audit_info(author, reason).map_err(AdminError::Invalid)?;
+        self.queues_of(consumer).await?;
+        let states = [MessageState::Dead];
+        Ok(self
+            .discard_in_states(consumer, topic, &states, author, reason)
+            .await?)
+    }
+
+    /// Deletes a scheduled message for all its consumers, and returns their number. A message that is due is pending,
+    /// and can only be [discarded](Self::discard).
     ///
     /// # Errors
     /// [`AdminError::NotFound`] for an unknown id. [`AdminError::Rejected`] if the message is not scheduled.
@@ -305,35 +324,10 @@ impl Admin {
                 .change(&AdminChange::Unsubscribe(queue), &record, &[])
                 .await?;
         }
-        let mut count = 0;
-        let mut itemized_count = 0;
-        for state in [MessageState::Scheduled, MessageState::Pending, MessageState::Dead] {
-            let mut filter = MessageFilter {
-                consumer: Some(consumer.to_owned()),
-                topic: topic.map(str::to_owned),
-                state: Some(state),
-                max_count: PAGE_SIZE,
-                ..MessageFilter::default()
-            };
-            let mut page = self.page(&filter).await?;
-            while let Some(last) = page.last() {
-                filter.after = last.sequence;
-                let mut bulk = Vec::new();
-                for message in page {
-                    if message.gtid.is_some() && itemized_count < MAX_ITEMIZED_DISCARDS {
-                        itemized_count += 1;
-                        count += self.delete(&[message], "discarded", author, reason).await?;
-                    } else {
-                        bulk.push(message);
-                    }
-                }
-                if !bulk.is_empty() {
-                    count += self.delete(&bulk, "discarded", author, reason).await?;
-                }
-                page = self.page(&filter).await?;
-            }
-        }
-        Ok(count)
+        let states = [MessageState::Scheduled, MessageState::Pending, MessageState::Dead];
+        Ok(self
+            .discard_in_states(consumer, topic, &states, author, reason)
+            .await?)
     }
 
     /// Returns the database's audit log, newest first, starting below the number `before`. It covers the outbox and the
@@ -440,6 +434,45 @@ impl Admin {
             }
         }
         Ok(queues)
+    }
+
+    async fn discard_in_states(
+        &self,
+        consumer: &str,
+        topic: Option<&str>,
+        states: &[MessageState],
+        author: &str,
+        reason: &str,
+    ) -> Result<u64, ResourceError> {
+        let mut count = 0;
+        let mut itemized_count = 0;
+        for &state in states {
+            let mut filter = MessageFilter {
+                consumer: Some(consumer.to_owned()),
+                topic: topic.map(str::to_owned),
+                state: Some(state),
+                max_count: PAGE_SIZE,
+                ..MessageFilter::default()
+            };
+            let mut page = self.page(&filter).await?;
+            while let Some(last) = page.last() {
+                filter.after = last.sequence;
+                let mut bulk = Vec::new();
+                for message in page {
+                    if message.gtid.is_some() && itemized_count < MAX_ITEMIZED_DISCARDS {
+                        itemized_count += 1;
+                        count += self.delete(&[message], "discarded", author, reason).await?;
+                    } else {
+                        bulk.push(message);
+                    }
+                }
+                if !bulk.is_empty() {
+                    count += self.delete(&bulk, "discarded", author, reason).await?;
+                }
+                page = self.page(&filter).await?;
+            }
+        }
+        Ok(count)
     }
 
     /// Deletes the rows of one message, and fails if none was deleted.

@@ -67,7 +67,8 @@ impl Consumer {
     }
 
     /// Sets the number of [rejections](super::SendErrorKind::Rejected) after which a message becomes a dead letter.
-    /// Defaults to 20, which takes five to eleven minutes with the default [backoff](Self::backoff).
+    /// Defaults to 20, which takes five to eleven minutes with the default [backoff](Self::backoff). In an SQL database, the
+    /// last attempt of a [local](Sink::is_local) sink waits 5 to 45 s longer, so that another instance can make it.
     #[must_use]
     pub fn max_attempts(mut self, count: u32) -> Self {
         self.options.max_attempts = count.max(1);

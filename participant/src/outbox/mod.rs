@@ -76,9 +76,12 @@
 //!   locks the key until its transaction ends, so an in-doubt branch blocks the keys that it wrote. On MySQL and
 //!   MariaDB, each of them shares its lock with one in 16,384 of the other keys. On PostgreSQL, a transaction that has
 //!   locked 512 keys locks the whole topic of any further one, which can deadlock with its other publishers.
+//! - **After the whole transaction.** A message of a global transaction is delivered only once all of that transaction's
+//!   branches have committed, and later messages of its key wait behind it. The relay asks the coordinator, so its database
+//!   must be [attached](crate::Participant::attach). Otherwise it leaves these messages to a process that has attached it.
 //! - **No expiry.** A message is deleted only when it is delivered, or by an [operator](Admin). One that is rejected
 //!   repeatedly becomes a dead letter, and so does one that keeps crashing its handler's process. An unavailable sink
-//!   causes no dead letters.
+//!   causes no dead letters, and neither do rejections while several keys fail and none succeeds.
 //! - **Failover and restore.** The relay keeps no position, so it continues with whatever the database has committed.
 //!
 //! # Limitations
@@ -98,6 +101,7 @@ mod error;
 mod hints;
 mod message;
 mod poller;
+mod publish;
 mod relay;
 mod send_spans;
 mod sink;
@@ -109,12 +113,10 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use synod_proto::environment::WallClock;
-use synod_proto::ids::{Gtid, MessageId};
+use synod_proto::ids::MessageId;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::resource::Connection;
-use crate::trace::{self, PendingSpan, spans};
 use crate::transaction::AsDatabase;
 
 pub use crate::error::PublishError;
@@ -127,6 +129,7 @@ pub use error::OutboxError;
 pub(crate) use hints::on_published;
 pub use message::Message;
 pub(crate) use message::{DueTime, check_name};
+pub(crate) use publish::publish;
 pub(crate) use relay::Relay;
 #[cfg(feature = "http")]
 pub(crate) use sink::DEFAULT_CONCURRENT_RUNS;
@@ -234,23 +237,8 @@ impl<S: OutboxStore> Outbox<S> {
     ///
     /// # Errors
     /// See [`PublishError`].
-    pub async fn publish(
-        &self,
-        tx: &mut Connection<S>,
-        mut message: Message,
-    ) -> Result<MessageId, PublishError> {
-        message.check()?;
-        let (id, topic) = (new_message_id(), message.topic.clone());
-        let is_scheduled = message.due.is_some();
-        let span = spans::publish(&topic, id);
-        trace::headers::write_to_message(&span, &mut message.headers);
-        PendingSpan::new(span)
-            .run(self.store.publish(tx, id, message))
-            .await?;
-        if !is_scheduled {
-            self.relay.on_published(&topic);
-        }
-        Ok(id)
+    pub async fn publish(&self, tx: &mut Connection<S>, message: Message) -> Result<MessageId, PublishError> {
+        publish(&self.store, tx, message).await
     }
 
     /// Like [`publish`](Self::publish) for each message in turn, but one statement inserts them all. Returns their ids. After an
@@ -267,26 +255,7 @@ impl<S: OutboxStore> Outbox<S> {
         tx: &mut Connection<S>,
         messages: impl IntoIterator<Item = Message>,
     ) -> Result<Vec<MessageId>, PublishError> {
-        let (mut identified, mut spans, mut topics) = (Vec::new(), Vec::new(), BTreeSet::new());
-        for mut message in messages {
-            message.check()?;
-            let id = new_message_id();
-            let span = spans::publish(&message.topic, id);
-            trace::headers::write_to_message(&span, &mut message.headers);
-            spans.push(PendingSpan::new(span));
-            if message.due.is_none() {
-                topics.insert(message.topic.clone());
-            }
-            identified.push((id, message));
-        }
-        let ids = Vec::from_iter(identified.iter().map(|(id, _)| *id));
-        if !ids.is_empty() {
-            let published = self.store.publish_many(tx, identified).await;
-            spans.iter_mut().for_each(|span| span.set_result(&published));
-            published?;
-        }
-        topics.iter().for_each(|topic| self.relay.on_published(topic));
-        Ok(ids)
+        publish::publish_many(&self.store, tx, messages).await
     }
 
     /// Runs a relay until the future is dropped.
@@ -299,12 +268,4 @@ impl<S: OutboxStore> Outbox<S> {
     pub(crate) fn relay(&self) -> &Relay {
         &self.relay
     }
-}
-
-/// Returns a UUIDv7, like a gtid. It starts with the time, so an inbox inserts near the end of its index, however large
-/// that is.
-fn new_message_id() -> MessageId {
-    let mut random = [0; 10];
-    crate::random::fill_random(&mut random);
-    MessageId(Gtid::new(WallClock::system().now(), random).to_bytes())
 }

@@ -37,7 +37,7 @@ impl Relay {
         let mut workers = BTreeMap::new();
         for consumer in consumers {
             for queue in consumer.queues() {
-                let worker = QueueWorker::new(queue.clone(), consumer, tables.recorder());
+                let worker = QueueWorker::new(queue.clone(), consumer, &*tables);
                 workers.insert(queue, Arc::new(worker));
             }
         }

@@ -37,7 +37,7 @@ pub use crate::risk::{Acceptance, AcceptanceTable, Acceptances, Finding};
 
 use self::sealed::Sealed;
 use super::{DeadLetterPolicy, Delivery, Message, PublishError};
-use crate::resource::{Connection, DeliveryReporter, Gate, ResourceError, ResourceManager, TaskLease};
+use crate::resource::{Connection, CoordinatorLink, Gate, ResourceError, ResourceManager, TaskLease};
 
 /// The consumer of the confirms and cancels of steps.
 pub const STEPS_CONSUMER: &str = synod_proto::history::STEPS_CONSUMER;
@@ -128,12 +128,12 @@ pub struct DeliveryCounts {
     pub(crate) cancel_count: u64,
 }
 
-/// Counts the deliveries of a database's relays, and reports them to the history. All handles of the database share it.
+/// Counts the deliveries of a database's relays, and links them to the coordinator. All handles of the database share it.
 #[derive(Debug, Default)]
 pub struct DeliveryRecorder {
     counts: Mutex<DeliveryCounts>,
     /// `None` unless the database is attached to a participant.
-    reporter: Mutex<Option<DeliveryReporter>>,
+    link: Mutex<Option<CoordinatorLink>>,
 }
 
 impl DeliveryRecorder {
@@ -141,17 +141,20 @@ impl DeliveryRecorder {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the destination of the reports.
-    pub fn set_reporter(&self, reporter: DeliveryReporter) {
-        *self.reporter.lock().unwrap_or_else(PoisonError::into_inner) = Some(reporter);
+    /// Replaces the link to the coordinator.
+    pub fn set_link(&self, link: CoordinatorLink) {
+        *self.link.lock().unwrap_or_else(PoisonError::into_inner) = Some(link);
+    }
+
+    pub(super) fn link(&self) -> Option<CoordinatorLink> {
+        self.link.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(super) fn report(&self, messages: Vec<PublishedMessage>) {
         if !messages.is_empty()
-            && let Some(DeliveryReporter(report)) =
-                &*self.reporter.lock().unwrap_or_else(PoisonError::into_inner)
+            && let Some(CoordinatorLink(session)) = self.link()
         {
-            report(messages);
+            session.report_delivered(messages);
         }
     }
 }
@@ -368,9 +371,9 @@ pub enum Side {
 /// The state of a stored message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageState {
-    /// Published with a due time, and not released yet.
+    /// Published with a due time that is still in the future.
     Scheduled,
-    /// Ready, in flight, waiting for a retry, or waiting behind an earlier message of its key.
+    /// Ready, in flight, or waiting: for a retry, for its transaction's other databases, or behind an earlier message of its key.
     Pending,
     /// A dead letter, which waits for an operator.
     Dead,

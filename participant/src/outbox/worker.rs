@@ -1,12 +1,14 @@
 //! Drives the relay core of one queue: runs its operations on the tables and its runs on the sink.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, Fuse, FutureExt as _};
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use synod_participant_core::relay::{self, Operation, QueuedMessage, RelayOptions, RelayResults, RunId};
+use synod_participant_core::relay::{
+    self, CompletionQuery, Incomplete, Operation, QueuedMessage, RelayOptions, RelayResults, RunId,
+};
 use synod_participant_core::step::Phase;
 use synod_proto::text::{redact_urls, truncate_text};
 use tokio::sync::OnceCell;
@@ -16,11 +18,11 @@ use super::consumer::ReadObserver;
 use super::poller::{Poller, QueueLease};
 use super::send_spans::SendSpans;
 use super::sink::{DynSink, KafkaInspection, catch_panic};
-use super::store::{DeliveryRecorder, Queue};
+use super::store::{DeliveryRecorder, OutboxTables, Queue};
 use super::{Consumer, Delivery, SendError};
 use crate::error::text::error_message;
 use crate::random::random_u64;
-use crate::resource::ResourceError;
+use crate::resource::{CoordinatorLink, ResourceError};
 use crate::risk::{self, AcceptanceTable, RiskWatch, Usage};
 
 /// A failing message is logged at this attempt, which the default backoff reaches after a few seconds.
@@ -28,6 +30,12 @@ const LOGGED_ATTEMPT: u32 = 5;
 
 /// Interval at which a worker without other events asks whether its relay is failing.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A message that this process cannot relay is postponed for this long, in which another one takes the lease.
+const DELAY_WITHOUT_COORDINATOR: Duration = Duration::from_secs(5);
+
+const NO_COORDINATOR: &str = "the relay has no coordinator, so it leaves the messages of Synod transactions to one that has; \
+                              configure the coordinator in an agent, or attach the database in a Rust service";
 
 pub(super) struct QueueWorker {
     queue: Queue,
@@ -38,10 +46,11 @@ pub(super) struct QueueWorker {
     recorder: Arc<DeliveryRecorder>,
     /// Set once the sink's destination may be used (T36).
     risk_watch: OnceCell<RiskWatch>,
+    coordinator_warning: Once,
 }
 
 /// The result of a successful [`Operation`].
-enum Completion {
+enum OperationOutput {
     SinkReady,
     Read(Vec<QueuedMessage>),
     Written,
@@ -55,10 +64,16 @@ struct ErrorReport {
     is_recorded: bool,
 }
 
-type OperationResult = (Option<Completion>, ErrorReport);
+type OperationResult = (Option<OperationOutput>, ErrorReport);
 
 impl QueueWorker {
-    pub(super) fn new(queue: Queue, consumer: &Consumer, recorder: &Arc<DeliveryRecorder>) -> Self {
+    pub(super) fn new(queue: Queue, consumer: &Consumer, tables: &dyn OutboxTables) -> Self {
+        let (recorder, has_other_processes) = (tables.recorder(), tables.hint_channel().is_some());
+        let options = RelayOptions {
+            is_shareable: consumer.options.is_shareable && has_other_processes,
+            awaits_completion: queue.step_phase(&[]).is_none(),
+            ..consumer.options.clone()
+        };
         // A series that starts at 0 shows the first delivery as an increase.
         recorder
             .counts()
@@ -68,9 +83,10 @@ impl QueueWorker {
         Self {
             recorder: recorder.clone(),
             risk_watch: OnceCell::new(),
+            coordinator_warning: Once::new(),
             queue,
             sink: consumer.sink.clone(),
-            options: consumer.options.clone(),
+            options,
             timeout: consumer.timeout,
             read_observer: consumer.read_observer.clone(),
         }
@@ -101,7 +117,7 @@ impl QueueWorker {
         health.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let clock = &lease.clock;
         let mut core = relay::Relay::new(clock.now(), self.options.clone(), random_u64());
-        let mut runs = FuturesUnordered::new();
+        let (mut runs, mut queries) = (FuturesUnordered::new(), FuturesUnordered::new());
         let mut operation = Fuse::<BoxFuture<'_, OperationResult>>::terminated();
         let (mut report, mut was_reassigned) = (ErrorReport::default(), false);
         loop {
@@ -111,6 +127,9 @@ impl QueueWorker {
             core.set_max_concurrent_runs(self.sink.max_concurrent_runs());
             let is_failing = core.is_failing(now);
             lease.record_status(&core, now);
+            while let Some(query) = core.poll_completion_query() {
+                queries.push(self.query_completion(query).map(move |result| (query, result)));
+            }
             while let Some((id, run)) = core.poll_run(now) {
                 runs.push(self.send(id, run));
             }
@@ -134,12 +153,18 @@ impl QueueWorker {
                     }
                     self.recorder.report(delivered);
                 }
-                (completion, updated) = &mut operation => {
+                Some(first) = queries.next() => {
+                    let others = std::iter::from_fn(|| queries.next().now_or_never().flatten());
+                    for (query, result) in [first].into_iter().chain(others) {
+                        core.on_completion(clock.now(), query, &result);
+                    }
+                }
+                (output, updated) = &mut operation => {
                     report = updated;
-                    match completion {
-                        Some(Completion::SinkReady) => core.on_sink_ready(),
-                        Some(Completion::Read(messages)) => core.on_read(clock.now(), messages),
-                        Some(Completion::Written) => core.on_written(clock.now()),
+                    match output {
+                        Some(OperationOutput::SinkReady) => core.on_sink_ready(),
+                        Some(OperationOutput::Read(messages)) => core.on_read(clock.now(), messages),
+                        Some(OperationOutput::Written) => core.on_written(clock.now()),
                         None => core.on_operation_failed(clock.now()),
                     }
                 }
@@ -150,6 +175,22 @@ impl QueueWorker {
                 () = clock.sleep_until(core.next_timeout()) => {}
             }
         }
+    }
+
+    async fn query_completion(&self, query: CompletionQuery) -> Result<(), Incomplete> {
+        if let Some(CoordinatorLink(session)) = self.recorder.link()
+            && let Some(result) = session.query_completion(query).await
+        {
+            return result;
+        }
+        let Queue { consumer, topic } = &self.queue;
+        self.coordinator_warning
+            .call_once(|| tracing::warn!(consumer, topic, "{NO_COORDINATOR}"));
+        Err(Incomplete {
+            reason: NO_COORDINATOR.to_owned(),
+            age: DELAY_WITHOUT_COORDINATOR,
+            has_coordinator: false,
+        })
     }
 
     async fn send(&self, id: RunId, run: Vec<Delivery>) -> (RunId, Result<(), SendError>) {
@@ -214,7 +255,7 @@ impl QueueWorker {
         (performed.ok(), report)
     }
 
-    async fn perform(&self, poller: &Poller, operation: Operation) -> Result<Completion, String> {
+    async fn perform(&self, poller: &Poller, operation: Operation) -> Result<OperationOutput, String> {
         match operation {
             Operation::CheckSink => {
                 let checked = timeout(self.timeout, self.sink.ready(&self.queue.topic)).await;
@@ -223,7 +264,7 @@ impl QueueWorker {
                 let admitting = || self.admit_destination(poller.tables.acceptances());
                 let admitted = self.risk_watch.get_or_try_init(admitting).await;
                 admitted.map_err(|error| redact_urls(&error.to_string()))?;
-                Ok(Completion::SinkReady)
+                Ok(OperationOutput::SinkReady)
             }
             Operation::Read(request) => {
                 let read = poller.tables.read(&self.queue, &request).await;
@@ -231,13 +272,13 @@ impl QueueWorker {
                 if let Some(observe) = &self.read_observer {
                     messages.iter().for_each(|message| observe(&message.delivery));
                 }
-                Ok(Completion::Read(messages))
+                Ok(OperationOutput::Read(messages))
             }
             Operation::Write(results) => {
                 let written = poller.tables.write_results(&self.queue, &results).await;
                 written.map_err(|error| format!("cannot update the outbox: {error}"))?;
                 self.log_failures(&results);
-                Ok(Completion::Written)
+                Ok(OperationOutput::Written)
             }
         }
     }

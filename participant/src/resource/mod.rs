@@ -12,8 +12,10 @@ mod waits;
 
 use std::future::Future;
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 use std::time::Duration;
 
+use synod_participant_core::relay::{CompletionQuery, Incomplete};
 use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, ResourceId};
 
@@ -338,7 +340,7 @@ pub trait ResourceManager: Send + Sync + 'static {
 
     /// Connects the relays of a built-in store's outbox to the participant that has attached it.
     #[doc(hidden)]
-    fn set_delivery_reporter(&self, _reporter: DeliveryReporter) {}
+    fn set_coordinator_link(&self, _link: CoordinatorLink) {}
 
     /// Returns the gate that a built-in store's relays and steps obey.
     #[doc(hidden)]
@@ -373,14 +375,30 @@ pub trait ResourceManager: Send + Sync + 'static {
     }
 }
 
-/// Passes delivered messages on to the leader's history. Never blocks.
+/// The connection from a database's relays to the session that has attached it.
 #[doc(hidden)]
-pub struct DeliveryReporter(pub(crate) Box<dyn Fn(Vec<PublishedMessage>) + Send + Sync>);
+#[derive(Clone)]
+pub struct CoordinatorLink(pub(crate) Arc<dyn LinkedSession>);
 
-impl std::fmt::Debug for DeliveryReporter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DeliveryReporter").finish_non_exhaustive()
+impl CoordinatorLink {
+    pub(crate) fn new(session: impl LinkedSession + 'static) -> Self {
+        Self(Arc::new(session))
     }
+}
+
+impl std::fmt::Debug for CoordinatorLink {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CoordinatorLink").finish_non_exhaustive()
+    }
+}
+
+#[tonic::async_trait]
+pub(crate) trait LinkedSession: Send + Sync {
+    /// Passes delivered messages on to the leader's history. Never blocks.
+    fn report_delivered(&self, messages: Vec<PublishedMessage>);
+
+    /// Returns `None` if the session has ended.
+    async fn query_completion(&self, query: CompletionQuery) -> Option<Result<(), Incomplete>>;
 }
 
 /// A resource manager that can check the fencing tokens of [locks](crate::locks).

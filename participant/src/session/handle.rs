@@ -2,6 +2,7 @@
 //! responses; it makes no protocol decisions.
 
 use super::attachments::{AttachOptions, AttachmentOwner};
+use super::completions::Completions;
 use super::driver::{self, SessionCommand};
 use super::recorder::{MetricsRecorder, Timer};
 use super::resource::ErasedResource;
@@ -11,10 +12,10 @@ use super::state::SharedSessionState;
 use super::waiters::WaiterRegistry;
 use crate::error::{AttachError, ConnectError};
 use crate::random::fill_random;
-use crate::resource::{BranchContext, DeliveryReporter, ResourceError};
+use crate::resource::{BranchContext, ResourceError};
 use crate::trace::PrepareSpans;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 use synod_participant_core::loss::Clearance;
 use synod_participant_core::session::{
@@ -24,6 +25,7 @@ use synod_participant_core::transaction::{AbortSubmission, CommitSubmission};
 use synod_proto::database::Database;
 use synod_proto::deadlock::WaitReport;
 use synod_proto::environment::WallClock;
+use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::locks::{LockServiceRequest, LockServiceResponse};
@@ -68,12 +70,35 @@ pub(crate) struct SessionOptions {
 pub(crate) struct SessionHandle {
     commands: mpsc::UnboundedSender<SessionCommand>,
     shared: Arc<SharedSessionState>,
+    common: Arc<HandleState>,
+}
+
+/// A handle that keeps neither the session nor its databases alive.
+pub(super) struct WeakSessionHandle {
+    commands: mpsc::WeakUnboundedSender<SessionCommand>,
+    shared: Weak<SharedSessionState>,
+    common: Arc<HandleState>,
+}
+
+/// What the handles have in common, and the driver does not need.
+struct HandleState {
     /// Cluster id reported by the first leader that accepted this session.
     connected: watch::Receiver<Option<ClusterId>>,
     hook_permits: Arc<Semaphore>,
     startup_ends_at: Instant,
     outcome_timeout: Duration,
     shutdown_timeout: Duration,
+    completions: Completions,
+}
+
+impl WeakSessionHandle {
+    pub(super) fn upgrade(&self) -> Option<SessionHandle> {
+        Some(SessionHandle {
+            commands: self.commands.upgrade()?,
+            shared: self.shared.upgrade()?,
+            common: self.common.clone(),
+        })
+    }
 }
 
 impl SessionHandle {
@@ -98,21 +123,25 @@ impl SessionHandle {
         let (outcome_timeout, shutdown_timeout) = (options.outcome_timeout, options.shutdown_timeout);
         let startup_ends_at = Instant::now() + options.startup_grace;
         let (commands, shared, connected) = driver::spawn(config, options);
-        Ok(Self {
-            commands,
-            shared,
+        let common = Arc::new(HandleState {
             connected,
             hook_permits: Arc::new(Semaphore::new(MAX_WAITING_HOOK_CALLS as usize)),
             startup_ends_at,
             outcome_timeout,
             shutdown_timeout,
+            completions: Completions::default(),
+        });
+        Ok(Self {
+            commands,
+            shared,
+            common,
         })
     }
 
     /// Proposes a commit, like [`decide`](Self::decide). The transaction's shared branches are prepared
     /// first.
     pub(crate) async fn commit(&self, commit: &CommitSubmission) -> Result<Decision, RequestError> {
-        self.request(commit.request(), self.outcome_timeout)
+        self.request(commit.request(), self.common.outcome_timeout)
             .await
             .decision()
     }
@@ -120,7 +149,7 @@ impl SessionHandle {
     /// Proposes an abort and waits, up to the outcome timeout, for the decided one. Once submitted, the
     /// proposal continues even if the future is dropped.
     pub(crate) async fn decide(&self, abort: AbortSubmission) -> Result<Decision, RequestError> {
-        self.request(abort.request(), self.outcome_timeout)
+        self.request(abort.request(), self.common.outcome_timeout)
             .await
             .decision()
     }
@@ -128,7 +157,7 @@ impl SessionHandle {
     /// Proposes an outcome without waiting: an abort, or the commit of a transaction without branches. If the proposal is
     /// lost, the branches inquire.
     pub(crate) fn decide_in_background(&self, proposal: CallerRequest) {
-        let _unawaited = self.submit(proposal, self.outcome_timeout);
+        let _unawaited = self.submit(proposal, self.common.outcome_timeout);
     }
 
     pub(crate) fn report_progress(&self, progress: Progress) {
@@ -140,15 +169,19 @@ impl SessionHandle {
         self.send(SessionCommand::Input(SessionInput::Waiting(report)));
     }
 
-    /// Returns the reporter for a database's relays. It does not keep the session alive.
-    pub(crate) fn delivery_reporter(&self, resource: ResourceId) -> DeliveryReporter {
-        let commands = self.commands.downgrade();
-        DeliveryReporter(Box::new(move |messages| {
-            if let Some(commands) = commands.upgrade() {
-                let input = SessionInput::MessagesDelivered { resource, messages };
-                let _is_shut_down = commands.send(SessionCommand::Input(input));
-            }
-        }))
+    pub(super) fn report_delivered(&self, resource: ResourceId, messages: Vec<PublishedMessage>) {
+        self.send(SessionCommand::Input(SessionInput::MessagesDelivered {
+            resource,
+            messages,
+        }));
+    }
+
+    pub(super) fn downgrade(&self) -> WeakSessionHandle {
+        WeakSessionHandle {
+            commands: self.commands.downgrade(),
+            shared: Arc::downgrade(&self.shared),
+            common: self.common.clone(),
+        }
     }
 
     /// Has the session inquire about the transaction after its deadline, so that the log gets an outcome.
@@ -169,7 +202,7 @@ impl SessionHandle {
 
     /// Waits until all branches of a committed transaction have committed. `branch_count` is an upper bound
     /// on their number.
-    pub(crate) async fn await_delivery(
+    pub(super) async fn await_delivery(
         &self,
         gtid: Gtid,
         branch_count: usize,
@@ -186,7 +219,7 @@ impl SessionHandle {
 
     /// Returns a place for one call's after-commit hooks, unless all are taken.
     pub(crate) fn admit_hooks(&self) -> Option<OwnedSemaphorePermit> {
-        self.hook_permits.clone().try_acquire_owned().ok()
+        self.common.hook_permits.clone().try_acquire_owned().ok()
     }
 
     pub(super) fn resource(&self, id: ResourceId) -> Option<Arc<dyn ErasedResource>> {
@@ -271,7 +304,7 @@ impl SessionHandle {
 
     /// Waits until a leader first accepts the session.
     pub(crate) async fn ready(&self, timeout: Duration) -> Result<ClusterId, RequestError> {
-        let mut connected = self.connected.clone();
+        let mut connected = self.common.connected.clone();
         let known = tokio::time::timeout(timeout, connected.wait_for(Option::is_some)).await;
         match known {
             Ok(Ok(known)) => known.ok_or(RequestError::Closed),
@@ -291,7 +324,7 @@ impl SessionHandle {
         store: Arc<dyn ErasedResource>,
         options: AttachOptions,
     ) -> Result<ResourceId, AttachError> {
-        let connected = *self.connected.borrow();
+        let connected = *self.common.connected.borrow();
         store.locate().await?;
         let mut identity = store.identity_bound_to(None).await?;
         if identity.cluster_id.is_none() && connected.is_some() {
@@ -334,7 +367,10 @@ impl SessionHandle {
             is_bound: identity.cluster_id.is_some() && !is_deferred,
             attached: responder,
         });
-        let grace = self.startup_ends_at.saturating_duration_since(Instant::now());
+        let grace = self
+            .common
+            .startup_ends_at
+            .saturating_duration_since(Instant::now());
         if self.ready(grace).await.is_err() {
             return Ok(id);
         }
@@ -402,6 +438,10 @@ impl SessionHandle {
 
     pub(crate) fn waiters(&self) -> &WaiterRegistry {
         &self.shared.waiters
+    }
+
+    pub(super) fn completions(&self) -> &Completions {
+        &self.common.completions
     }
 
     pub(crate) fn retry_budget(&self) -> &RetryBudget {
@@ -485,10 +525,10 @@ impl SessionHandle {
     /// most for in-progress commits and rollbacks, and flushes acknowledgements.
     pub(crate) async fn shutdown(&self) {
         let (done, is_done) = oneshot::channel();
-        let timeout = self.shutdown_timeout;
+        let timeout = self.common.shutdown_timeout;
         self.send(SessionCommand::Shutdown { timeout, done });
         let _closed = is_done.await;
-        let hooks_ended = self.hook_permits.acquire_many(MAX_WAITING_HOOK_CALLS);
+        let hooks_ended = self.common.hook_permits.acquire_many(MAX_WAITING_HOOK_CALLS);
         _ = tokio::time::timeout(HOOK_SHUTDOWN_TIMEOUT, hooks_ended).await;
     }
 

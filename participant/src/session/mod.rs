@@ -7,6 +7,7 @@
 //! | `participant.rs` | [`Participant`], the public handle of the session, and its builder |
 //! | `handle.rs` | the interface to the rest of the library |
 //! | `branch_outcome.rs` | the wait for the commit of a handler's branches |
+//! | `completions.rs` | the wait until a transaction has committed in all of its databases |
 //! | `driver.rs` | the task that steps the core and executes its effects |
 //! | `store_calls.rs` | the effects on databases |
 //! | `state.rs` | what the driver shares with the handles |
@@ -21,6 +22,7 @@
 
 mod attachments;
 mod branch_outcome;
+mod completions;
 mod driver;
 mod handle;
 mod logging;

@@ -222,7 +222,7 @@ impl<S: BarrierStore> Barrier<S> {
         let Action::Run(_) = action else {
             return Ok(serde_json::from_slice(&row.output).map_err(invalid)?);
         };
-        let (value, tx) = run(tx, handler).await?;
+        let (value, tx) = run(&self.store, tx, handler).await?;
         row.output = json::encode(&value, |decoded: T| decoded == value)
             .map_err(invalid)?
             .into();
@@ -273,7 +273,7 @@ impl<S: BarrierStore> Barrier<S> {
     ) -> Result<(), E> {
         let (tx, action, row) = self.begin(id, phase, digest(id, input)?).await?;
         let ((), tx) = match action {
-            Action::Run(_) => run(tx, handler).await?,
+            Action::Run(_) => run(&self.store, tx, handler).await?,
             Action::Record(_) => ((), tx),
             Action::Repeat => return Ok(()),
         };
@@ -340,11 +340,12 @@ fn digest(
 }
 
 async fn run<S: BarrierStore, T, E: From<BarrierError>, Fut: Future<Output = Result<T, E>>>(
+    store: &S,
     tx: S::Local,
     handler: impl FnOnce(HandlerTransaction<S>) -> Fut,
 ) -> Result<(T, S::Local), E> {
     let confined = |tx| confine(WorkKind::Handler, async { handler(tx).await });
-    let (result, tx) = HandlerTransaction::lend(tx, confined).await;
+    let (result, tx) = HandlerTransaction::lend(store, tx, confined).await;
     Ok((
         result.map_err(|error| BarrierError::Invalid(error.to_string()))??,
         tx.ok_or_else(|| BarrierError::Invalid(KEPT_TRANSACTION.into()))?,

@@ -33,6 +33,7 @@ use crate::trace::{PendingSpan, spans};
 #[must_use = "dropping the local transaction without `end` is a vote to abort"]
 pub struct BranchTransaction<R: ResourceManager> {
     pub(crate) tx: R::Transaction,
+    database: Arc<R>,
     owner: TransactionOwner<R>,
     pending: PendingBranch,
     snapshot_point: Option<SnapshotPoint>,
@@ -103,6 +104,7 @@ impl<R: ResourceManager> BranchTransaction<R> {
         match begun {
             Ok((tx, owner)) => Ok(Self {
                 tx,
+                database: resource.manager(),
                 owner,
                 pending,
                 snapshot_point,
@@ -119,6 +121,10 @@ impl<R: ResourceManager> BranchTransaction<R> {
     pub(crate) fn open_savepoint(&self) -> SavepointTracker {
         self.on_statement();
         self.pending.open_savepoint()
+    }
+
+    pub(crate) fn database(&self) -> &R {
+        &self.database
     }
 
     /// Notes that the application has borrowed the connection, which is the last thing seen before its statement.

@@ -36,6 +36,12 @@ pub trait AsDatabase {
 
     /// Returns the database.
     fn as_database(&self) -> &Self::Database;
+
+    /// Returns the handle through which it takes part in transactions, if this is one.
+    #[doc(hidden)]
+    fn as_attached(&self) -> Option<&Attached<Self::Database>> {
+        None
+    }
 }
 
 impl<R: ResourceManager> AsDatabase for R {
@@ -51,6 +57,10 @@ impl<R: ResourceManager> AsDatabase for Attached<R> {
 
     fn as_database(&self) -> &R {
         self
+    }
+
+    fn as_attached(&self) -> Option<&Self> {
+        Some(self)
     }
 }
 
@@ -115,7 +125,7 @@ impl Participant {
         let id = self.session().attach(manager.clone(), options).await?;
         manager.enforce_deadlines();
         self.session().recorder().set_risks(id, &manager.risk_monitor());
-        manager.set_delivery_reporter(self.session().delivery_reporter(id));
+        manager.set_coordinator_link(self.session().coordinator_link(id));
         let name = DatabaseName::new(&manager.name());
         let label = match name.is_empty() {
             true => format!("the branch on database {}", Database { id, name }),

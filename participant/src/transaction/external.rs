@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use synod_participant_core::scope::{BranchMode, BranchStart, SavepointWork};
+use synod_participant_core::scope::{BranchMode, SavepointWork};
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
 use tokio::time::Instant;
 
 use super::deadlock::ExternalPoolWait;
-use super::pending::PendingBranch;
 use super::scope::Expiry;
-use super::{Attached, BranchTransaction, Error, IdleBranch, TransactionHandle};
+use super::{Attached, Error, IdleBranch, TransactionHandle};
 use crate::random::random_u64;
 use crate::resource::{BranchContext, LockHolder, ResourceManager};
 use crate::session::WorkGuard;
@@ -135,25 +134,6 @@ impl TransactionHandle {
     /// Returns whether a branch on this database is known to be rejected.
     pub(crate) fn would_reject<R: ResourceManager>(&self, database: &Attached<R>) -> bool {
         self.scope().state().core.would_reject(database.id())
-    }
-
-    /// Adds an empty branch on this process's own connection, whose commit marker after-commit hooks can wait for.
-    pub(crate) async fn add_marker<R: ResourceManager>(&self, database: &Attached<R>) -> Result<(), Error> {
-        let scope = self.scope();
-        let id = {
-            let mut state = scope.state();
-            let id = state
-                .core
-                .begin_marker(database.id(), || ExecutionId(random_u64()));
-            let id = id.map_err(|rejected| scope.branch_rejection_error(&state, rejected))?;
-            state.record_call(id.call, database.label().clone());
-            id
-        };
-        let pending = PendingBranch::new(scope, id);
-        BranchTransaction::start(scope, database, pending, BranchStart::New(id), None)
-            .await?
-            .end();
-        Ok(())
     }
 
     /// Returns at the deadline, or when the transaction is decided without this scope's branches. None of them can vote

@@ -337,7 +337,7 @@ impl Transaction {
         aborted
     }
 
-    pub(super) async fn abort_by_ref(&self, reason: &str) -> Result<(), AbortError> {
+    pub(crate) async fn abort_by_ref(&self, reason: &str) -> Result<(), AbortError> {
         let gtid = self.gtid();
         self.record_abort();
         let cause = AbortCause::new(AbortKind::Requested, redact_urls(reason));
@@ -554,14 +554,10 @@ impl Committed {
             source,
         };
         let session = self.participant.session();
-        match session
-            .await_delivery(self.gtid, self.branch_count, timeout)
-            .await
-        {
-            // The coordinator deletes a commit record only after every branch has acknowledged it.
-            Ok(()) | Err(RequestError::Rejected(Rejection::NotFound { .. })) => Ok(()),
-            Err(error) => Err(pending(error.into())),
-        }
+        let completed = session
+            .await_completion(self.gtid, self.branch_count, timeout)
+            .await;
+        completed.map_err(|error| pending(error.into()))
     }
 }
 

@@ -30,6 +30,7 @@ mod external;
 mod handle;
 mod hooks;
 mod initiator;
+mod internal_branch;
 mod outcome;
 mod pending;
 mod prepare;

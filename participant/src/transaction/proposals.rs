@@ -85,7 +85,7 @@ impl Scope {
         }
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.state().core.is_closed()
     }
 

@@ -30,7 +30,7 @@ const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Durati
 /// The defaults once an attempt has run a step. Each attempt repeats the try, such as the authorization of a card, and
 /// the previous one's cancel needs time.
 pub(crate) const MAX_ATTEMPTS_AFTER_STEP: u32 = 3;
-const MIN_DELAY_AFTER_STEP: Duration = Duration::from_secs(1);
+pub(crate) const MIN_DELAY_AFTER_STEP: Duration = Duration::from_secs(1);
 
 /// Added to the delay after an overloaded pool has refused an attempt. Its queue is about this long.
 const DELAY_AFTER_OVERLOAD: Duration = Duration::from_secs(1);
@@ -301,6 +301,17 @@ impl Participant {
     pub(crate) fn delay_after_overload(&self, delay: Duration) -> Option<Duration> {
         let is_allowed = self.session().retry_budget().try_spend();
         is_allowed.then(|| delay.saturating_add(DELAY_AFTER_OVERLOAD))
+    }
+}
+
+impl Transaction {
+    /// Commits an attempt that its caller repeats, and resolves the outcome if the response is lost. It waits for no database.
+    pub(crate) async fn commit_and_resolve(&self) -> Result<(), Error> {
+        let span = self.scope().span();
+        let committed = commit_and_resolve(self, DEFAULT_RESOLVE_TIMEOUT).await;
+        committed.inspect_err(|error| span.fail(error))?;
+        span.succeed();
+        Ok(())
     }
 }
 

@@ -5267,6 +5267,31 @@ pub mod message_admin_client {
                 .insert(GrpcMethod::new("synod.v1.MessageAdmin", "Discard"));
             self.inner.unary(req, path, codec).await
         }
+        /// Deletes the dead letters of the given consumer, or only those of one topic.
+        pub async fn discard_dead_letters(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeMessagesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeMessagesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/synod.v1.MessageAdmin/DiscardDeadLetters",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("synod.v1.MessageAdmin", "DiscardDeadLetters"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Deletes the scheduled message with the given id, for all its consumers.
         pub async fn cancel(
             &mut self,
@@ -5447,6 +5472,14 @@ pub mod message_admin_server {
         >;
         /// Deletes the dead letter with the given id. If a consumer is given, the message may also be pending.
         async fn discard(
+            &self,
+            request: tonic::Request<super::ChangeMessagesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeMessagesResponse>,
+            tonic::Status,
+        >;
+        /// Deletes the dead letters of the given consumer, or only those of one topic.
+        async fn discard_dead_letters(
             &self,
             request: tonic::Request<super::ChangeMessagesRequest>,
         ) -> std::result::Result<
@@ -5846,6 +5879,52 @@ pub mod message_admin_server {
                     };
                     Box::pin(fut)
                 }
+                "/synod.v1.MessageAdmin/DiscardDeadLetters" => {
+                    #[allow(non_camel_case_types)]
+                    struct DiscardDeadLettersSvc<T: MessageAdmin>(pub Arc<T>);
+                    impl<
+                        T: MessageAdmin,
+                    > tonic::server::UnaryService<super::ChangeMessagesRequest>
+                    for DiscardDeadLettersSvc<T> {
+                        type Response = super::ChangeMessagesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeMessagesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as MessageAdmin>::discard_dead_letters(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DiscardDeadLettersSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/synod.v1.MessageAdmin/Cancel" => {
                     #[allow(non_camel_case_types)]
                     struct CancelSvc<T: MessageAdmin>(pub Arc<T>);
@@ -6185,6 +6264,9 @@ pub struct RunError {
     /// At most 512 bytes.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
+    /// With `RUN_ERROR_KIND_REJECTED`: the handler timed out, so the attempt counts even if all keys are failing.
+    #[prost(bool, tag = "4")]
+    pub is_timeout: bool,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -24,6 +24,9 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+/// The key of the label with which a handler's transaction names the id of its message.
+pub const MESSAGE_LABEL: &str = "message";
+
 /// Duration from which a transaction is slow, including its earlier attempts, in microseconds.
 pub const SLOW_US: u64 = 1_000_000;
 

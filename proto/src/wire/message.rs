@@ -182,6 +182,7 @@ fn read_error(wire: v1::RunError) -> Result<SendError, MalformedMessage> {
     };
     Ok(SendError {
         max_backoff: None,
+        is_timeout: wire.is_timeout,
         delivered_count: wire.delivered_count as usize,
         kind,
         reason: text("RunError.reason", wire.reason)?,
@@ -210,6 +211,7 @@ impl From<SendError> for v1::RunError {
         Self {
             delivered_count: u32::try_from(error.delivered_count).unwrap_or(u32::MAX),
             kind: kind.into(),
+            is_timeout: error.is_timeout,
             reason: truncate_text(error.reason),
         }
     }

@@ -1,6 +1,5 @@
 //! The subcommands that change messages or subscriptions, and write an audit record.
 
-use super::MessageIdArgs;
 use super::target::{Target, call};
 use crate::exit::{CliError, ExitKind};
 use crate::output::printable;
@@ -36,8 +35,18 @@ pub(crate) struct RequeueArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DiscardArgs {
-    #[command(flatten)]
-    message: MessageIdArgs,
+    /// The message id, as shown by `list`.
+    #[arg(required_unless_present = "all", conflicts_with = "all")]
+    id: Option<String>,
+    /// The sequence number, as shown by `list`. Required if different messages have the same id.
+    #[arg(long, value_name = "N", conflicts_with = "all")]
+    sequence: Option<u64>,
+    /// Discard all dead letters of the consumer given by `--consumer`.
+    #[arg(long, requires = "consumer")]
+    all: bool,
+    /// With `--all`, discard only dead letters of this topic.
+    #[arg(long, value_name = "NAME", conflicts_with = "id")]
+    topic: Option<String>,
     /// Discard only for this consumer or inbox. Required for a pending message, which may still take effect if
     /// it is in flight.
     #[arg(long, value_name = "NAME")]
@@ -104,9 +113,16 @@ pub(super) async fn requeue(target: &Target, args: RequeueArgs) -> Result<ExitKi
 }
 
 pub(super) async fn discard(target: &Target, args: DiscardArgs) -> Result<ExitKind, CliError> {
-    let mut selector = args.message.selector(target);
-    selector.consumer = args.consumer;
-    let count = call!(target, discard, change_request(target, &selector, args.audit)?)?.count;
+    let selector = v1::MessageSelector {
+        id: args.id,
+        sequence: args.sequence,
+        ..target.selector(args.consumer, args.topic)
+    };
+    let request = change_request(target, &selector, args.audit)?;
+    let count = match args.all {
+        true => call!(target, discard_dead_letters, request)?.count,
+        false => call!(target, discard, request)?.count,
+    };
     show_change(target, "discarded", &selector, count)
 }
 

@@ -28,10 +28,6 @@ pub const FORCE_ADVICE: &str = "discard it, or apply it with `requeue --force`";
 pub const ID_CONFLICT: &str =
     "a message with the same topic, source and id, but another key or body, was applied already";
 
-/// A handler's lock timeout, deadlock or broken connection costs no attempt in a message's first attempts. Later ones
-/// count: the database has begun each of their transactions, so it is not down, and the handler may be the cause.
-const FREE_TRANSIENT_ATTEMPTS: u32 = 5;
-
 /// Maximum number of messages in one transaction.
 pub const MAX_BATCH_LEN: usize = 256;
 
@@ -137,31 +133,6 @@ pub fn admit(delivery: &Delivery, horizon: UnixMillis, is_conflict: bool) -> Res
         (None, _) => return Ok(()),
     };
     Err(SendError::permanent(format!("{cause}; {FORCE_ADVICE}")))
-}
-
-/// Why a handler, or the commit of its transaction, has failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HandlerFailure {
-    /// Its database is down, or rejects its login.
-    Outage,
-    /// A lock timeout, a deadlock or a broken connection.
-    Transient,
-    /// The handler has reported that no retry can succeed.
-    Permanent,
-    Other,
-}
-
-impl HandlerFailure {
-    /// Decides whether the failure costs the message an attempt. `attempt` starts at 1.
-    #[must_use]
-    pub fn error_kind(self, attempt: u32) -> SendErrorKind {
-        match self {
-            Self::Outage => SendErrorKind::Unavailable,
-            Self::Transient if attempt <= FREE_TRANSIENT_ATTEMPTS => SendErrorKind::Unavailable,
-            Self::Transient | Self::Other => SendErrorKind::Rejected,
-            Self::Permanent => SendErrorKind::Permanent,
-        }
-    }
 }
 
 /// What one call of a topic's handler receives.

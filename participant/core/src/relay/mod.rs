@@ -25,9 +25,11 @@
 //! **Partitions.** While a queue is [shared](plan_share), the relay reads only the partitions that it is assigned. Without any,
 //! it has no lease. It reserves the runs of a partition that it hands over, so that the next relay need not wait for them.
 //!
-//! After every input, the driver calls [`poll_run`](Relay::poll_run) until it returns `None`, and then
-//! [`poll_operation`](Relay::poll_operation).
+//! After every input, the driver calls [`poll_completion_query`](Relay::poll_completion_query) and
+//! [`poll_run`](Relay::poll_run) until they return `None`, and then [`poll_operation`](Relay::poll_operation).
 
+mod attempts;
+mod completions;
 mod read_bound;
 mod reservations;
 mod sharing;
@@ -36,7 +38,6 @@ mod tests;
 mod types;
 
 use alloc::collections::{BTreeMap, VecDeque};
-use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::time::Duration;
@@ -44,6 +45,10 @@ use synod_proto::message::{Delivery, SendError, SendErrorKind};
 use synod_proto::random::Random;
 use synod_proto::time::Timestamp;
 
+use attempts::{FailureHistory, Turn};
+use completions::Completions;
+
+pub use completions::{CompletionQuery, Incomplete, MAX_COMPLETION_DELAY};
 pub use read_bound::{QueueSnapshot, ReadBound};
 pub use sharing::{Load, LoadMeter, Partitions, QueueMember, RelayState, Share, plan_share};
 pub use types::{
@@ -124,6 +129,7 @@ pub struct Relay {
     options: RelayOptions,
     random: Random,
 
+    completions: Completions,
     waiting: VecDeque<Lane>,
     in_flight: BTreeMap<RunId, Run>,
     /// A probe whose attempt is being recorded.
@@ -150,6 +156,9 @@ pub struct Relay {
     failing_since: Option<Timestamp>,
     delivered_at: Timestamp,
     yield_until: Timestamp,
+    history: FailureHistory,
+    /// The planned or the latest turn of other instances.
+    turn: Option<Turn>,
     /// When to check the sink while the relay is failing and has no lease.
     recheck_at: Timestamp,
 
@@ -236,6 +245,7 @@ impl Relay {
         Self {
             options,
             random: Random::new(seed),
+            completions: Completions::default(),
             waiting: VecDeque::new(),
             in_flight: BTreeMap::new(),
             probe: None,
@@ -254,6 +264,8 @@ impl Relay {
             failing_since: None,
             delivered_at: now,
             yield_until: now,
+            history: FailureHistory::default(),
+            turn: None,
             recheck_at: now,
             window: 1,
             max_run_len: INITIAL_RUN_LEN,
@@ -422,7 +434,8 @@ impl Relay {
     /// Returns whether the relay should offer its lease to other processes.
     #[must_use]
     pub fn is_failing(&self, now: Timestamp) -> bool {
-        now < self.yield_until || self.failing_at().is_some_and(|at| at <= now)
+        let is_others_turn = self.turn.is_some_and(|turn| turn.period().contains(&now));
+        is_others_turn || now < self.yield_until || self.failing_at().is_some_and(|at| at <= now)
     }
 
     /// Returns when the relay will have failed or waited for too long, unless it delivers a message first.
@@ -448,6 +461,10 @@ impl Relay {
         if core::mem::replace(&mut self.assigned, assigned) == assigned {
             return;
         }
+        if let Some(turn) = &mut self.turn {
+            turn.on_reassigned(now);
+        }
+        self.completions.forget_rows();
         let is_handover = self.options.is_shareable && !self.is_failing(now);
         for run in self.in_flight.values_mut() {
             run.is_handed_over = is_handover && !assigned.contains(run.lane.partition);
@@ -550,6 +567,7 @@ impl Relay {
         let delivered_count = count_delivered(len, &result);
         if delivered_count > 0 {
             (self.failing_since, self.delivered_at) = (None, now);
+            self.history.on_delivered(lane.messages[0].sequence);
         }
         for message in lane.messages.drain(..delivered_count) {
             self.release(&message);
@@ -587,7 +605,12 @@ impl Relay {
             return self.on_reserved(now, &reserved);
         }
         self.writing = Partitions::NONE;
-        self.waiting.extend(self.probe.take());
+        // A probe may have been admitted during the write.
+        let is_recorded = |probe: &mut Lane| {
+            let mut unwritten = self.results.failed.iter();
+            !unwritten.any(|(row, _)| row.sequence == probe.messages[0].sequence)
+        };
+        self.waiting.extend(self.probe.take_if(is_recorded));
         self.poll_interval = MIN_POLL_INTERVAL;
         self.read_by(now);
     }
@@ -655,7 +678,9 @@ impl Relay {
             excluded_rows: self.results.delivered.clone(),
         };
         let is_ahead = matches!(self.read_ahead, ReadAhead::Reading);
-        for lane in self.in_flight.values().map(|run| &run.lane).chain(&self.waiting) {
+        let unsent = self.waiting.iter().chain(self.completions.lanes());
+        let in_flight = self.in_flight.values().map(|run| &run.lane);
+        for lane in in_flight.chain(unsent).chain(&self.probe) {
             let key = &lane.messages[0].delivery.key;
             if key.is_empty() || (is_ahead && lane.round == self.round.number) {
                 request
@@ -700,11 +725,11 @@ impl Relay {
             self.read_ahead = ReadAhead::Write;
         }
         for lane in group_by_key(messages, self.round.number, is_probe) {
-            self.add_lane(lane);
+            self.add_lane(now, lane);
         }
     }
 
-    fn add_lane(&mut self, lane: Lane) {
+    fn add_lane(&mut self, now: Timestamp, lane: Lane) {
         let head = &lane.messages[0];
         if head.failed_count >= self.options.max_attempts.max(MAX_INTERRUPTED_ATTEMPTS) {
             let failure = Failure {
@@ -716,6 +741,9 @@ impl Relay {
             };
             return self.results.failed.push((head.row_id(), failure));
         }
+        if self.postpone_for_turn(now, head) {
+            return;
+        }
         self.round.unfinished_lanes += 1;
         self.buffered_count += lane.messages.len();
         self.buffered_bytes += lane
@@ -723,8 +751,13 @@ impl Relay {
             .iter()
             .map(|message| message.delivery.byte_count())
             .sum::<usize>();
+        self.await_completion(lane);
+    }
+
+    /// Lets the sink have a lane.
+    fn admit(&mut self, lane: Lane) {
         if lane.is_probe {
-            self.record_no_result(head);
+            self.record_no_result(&lane.messages[0]);
             self.probe = Some(lane);
         } else {
             self.waiting.push_back(lane);
@@ -743,6 +776,9 @@ impl Relay {
         while let Some(lane) = self.waiting.pop_front() {
             self.drop_unsent(&lane);
         }
+        for lane in self.completions.take_lanes() {
+            self.end_lane(&lane);
+        }
     }
 
     /// Withdraws the attempt that was recorded for a probe. Frequent handovers would otherwise turn a message that has never
@@ -750,16 +786,10 @@ impl Relay {
     fn drop_unsent(&mut self, lane: &Lane) {
         if lane.is_probe {
             let message = &lane.messages[0];
-            let row = message.row_id();
-            let withdrawal = Failure {
-                attempt_count: message.delivery.attempt.saturating_sub(1),
-                failed_count: message.failed_count,
-                reason: NOT_SENT.into(),
-                retry_after: Some(Duration::ZERO),
-                requeue_count: message.requeue_count,
-            };
-            self.results.failed.retain(|(other, _)| *other != row);
-            self.results.failed.push((row, withdrawal));
+            self.replace_failure(
+                message.row_id(),
+                message.postponement(NOT_SENT.into(), Duration::ZERO),
+            );
             self.unwritten = self.unwritten | lane.partition;
         }
         self.end_lane(lane);
@@ -770,60 +800,10 @@ impl Relay {
         self.buffered_bytes -= message.delivery.byte_count();
     }
 
-    fn on_send_error(&mut self, now: Timestamp, message: &QueuedMessage, error: SendError) {
-        let failed_count = message.failed_count.saturating_add(1);
-        if error.kind != SendErrorKind::Permanent {
-            self.failing_since.get_or_insert(now);
-        }
-        match error.kind {
-            SendErrorKind::Unavailable => {
-                if message.delivery.attempt >= YIELD_ATTEMPT {
-                    self.yield_until = now.plus_duration(YIELD_PERIOD);
-                }
-                self.needs_check = true;
-                self.pause_reads(now, UNAVAILABLE_PAUSE);
-                self.record_failure(message, message.failed_count, error.reason, false);
-                if let (Some((_, failure)), Some(limit)) = (self.results.failed.last_mut(), error.max_backoff)
-                {
-                    failure.retry_after = failure.retry_after.min(Some(limit));
-                }
-            }
-            SendErrorKind::Interrupted => {
-                (self.needs_check, self.window) = (true, 1);
-                self.read_by(now);
-                self.drop_waiting();
-            }
-            SendErrorKind::Rejected => {
-                let is_dead = failed_count >= self.options.max_attempts;
-                self.record_failure(message, failed_count, error.reason, is_dead);
-            }
-            SendErrorKind::Permanent => self.record_failure(message, failed_count, error.reason, true),
-        }
-    }
-
-    fn record_no_result(&mut self, message: &QueuedMessage) {
-        self.record_failure(
-            message,
-            message.failed_count.saturating_add(1),
-            NO_RESULT.into(),
-            false,
-        );
-    }
-
-    fn record_failure(&mut self, message: &QueuedMessage, failed_count: u32, reason: String, is_dead: bool) {
-        let attempt_count = message.delivery.attempt;
-        let (first, max) = (self.options.initial_backoff, self.options.max_backoff);
-        let failure = Failure {
-            attempt_count,
-            failed_count,
-            reason: match reason.is_empty() {
-                true => "the error has no message".into(),
-                false => reason,
-            },
-            retry_after: (!is_dead).then(|| self.random.backoff(attempt_count.saturating_sub(1), first, max)),
-            requeue_count: message.requeue_count,
-        };
-        self.results.failed.push((message.row_id(), failure));
+    /// Records the state of a row that may have an unwritten one.
+    fn replace_failure(&mut self, row: RowId, failure: Failure) {
+        self.results.failed.retain(|(other, _)| *other != row);
+        self.results.failed.push((row, failure));
     }
 
     fn adjust_run_len(&mut self, len: usize, duration: Duration) {

@@ -10,7 +10,7 @@ use synod_proto::time::Timestamp;
 
 use super::{
     ActiveOperation, Failure, NO_RESULT, Operation, QueuedMessage, RESERVATION_RENEWAL_INTERVAL, ReadAhead,
-    Relay, RelayResults, Run, RunId,
+    Relay, RelayResults, Run, RunId, Turn,
 };
 
 impl Run {
@@ -37,10 +37,19 @@ impl Relay {
         if !self.options.reserves_runs {
             return run.is_handed_over.then_some(run.reserve_at);
         }
-        match !self.assigned.contains(run.lane.partition) || run.reserve_at < self.yield_until {
-            true => Some(run.reserve_at),
-            false => Some(run.reserve_at.max(failing_at?)),
+        if !self.assigned.contains(run.lane.partition) || run.reserve_at < self.yield_until {
+            return Some(run.reserve_at);
         }
+        let turn = self
+            .turn
+            .map(Turn::period)
+            .filter(|period| run.reserve_at < period.end);
+        let offered_at = turn
+            .map(|period| period.start)
+            .into_iter()
+            .chain(failing_at)
+            .min()?;
+        Some(run.reserve_at.max(offered_at))
     }
 
     pub(super) fn reserve(&mut self, now: Timestamp) -> Operation {

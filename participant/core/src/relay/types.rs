@@ -39,13 +39,16 @@ pub struct RelayOptions {
     pub reserves_runs: bool,
     /// Whether the relays of several processes [share](super::plan_share) the queue while it is busy.
     pub is_shareable: bool,
+    /// Whether a message waits until all branches of its global transaction have committed. A step's confirm does not, because
+    /// an authorization could expire meanwhile.
+    pub awaits_completion: bool,
 }
 
 impl Default for RelayOptions {
     fn default() -> Self {
         Self {
-            // The last attempt comes after five to eleven minutes, so a restart or a short outage of a handler's
-            // dependency causes no dead letters.
+            // The last attempt comes after five to eleven minutes, so a single message outlasts a short outage of its
+            // handler's dependency.
             max_attempts: 20,
             policy: DeadLetterPolicy::HoldKey,
             initial_backoff: Duration::from_millis(100),
@@ -53,6 +56,7 @@ impl Default for RelayOptions {
             max_concurrent_runs: 1024,
             reserves_runs: false,
             is_shareable: false,
+            awaits_completion: true,
         }
     }
 }
@@ -87,6 +91,17 @@ impl QueuedMessage {
         RowId {
             sequence: self.sequence,
             id: self.delivery.id.clone(),
+        }
+    }
+
+    /// Returns the state that delays the message without an attempt.
+    pub(super) fn postponement(&self, reason: String, delay: Duration) -> Failure {
+        Failure {
+            attempt_count: self.delivery.attempt.saturating_sub(1),
+            failed_count: self.failed_count,
+            reason,
+            retry_after: Some(delay),
+            requeue_count: self.requeue_count,
         }
     }
 }

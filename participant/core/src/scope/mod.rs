@@ -91,8 +91,8 @@ enum BranchContent {
     Work,
     /// The confirmations of steps.
     Steps,
-    /// Nothing but the commit marker. See [`TransactionScope::begin_marker`].
-    Marker,
+    /// See [`TransactionScope::begin_internal`].
+    Internal,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -292,13 +292,16 @@ impl TransactionScope {
         self.end(id) && self.votes.on_reply(id.call, reply).is_ok()
     }
 
-    /// Begins an empty branch, to be followed by [`end`](Self::end) or [`roll_back`](Self::roll_back). A commit record does
-    /// not list a call without branches, so this one's commit marker is the only proof that the execution has committed.
+    /// Begins a branch that the application never holds, to be followed by [`end`](Self::end) or [`roll_back`](Self::roll_back).
+    ///
+    /// At the initiator, it has the deduplication row of the message that the transaction applies (T39). In a callee it is
+    /// empty: a commit record does not list a call without branches, so this one's commit marker is the only proof that the
+    /// execution has committed.
     ///
     /// # Errors
     ///
     /// See [`CallRejection`].
-    pub fn begin_marker(
+    pub fn begin_internal(
         &mut self,
         resource: ResourceId,
         fresh: impl FnOnce() -> ExecutionId,
@@ -308,7 +311,7 @@ impl TransactionScope {
         }
         let id = self.next_internal_branch(resource, fresh)?;
         let branch = LocalBranch::new(id, BranchMode::Dedicated, LocalBranchState::InUse);
-        self.branches.insert((resource, BranchContent::Marker), branch);
+        self.branches.insert((resource, BranchContent::Internal), branch);
         Ok(id)
     }
 

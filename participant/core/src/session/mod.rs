@@ -40,6 +40,7 @@ mod types;
 mod waits;
 
 pub use outage::CoordinatorOutage;
+pub use requests::proves_completion;
 pub use types::{
     CallerReply, CallerRequest, ConnectionId, RequestError, RequestTicket, SessionConfig, SessionEffect,
     SessionIgnoreReason, SessionInput, SessionNotice, SessionQueueSizes, UnfinishedBranch,

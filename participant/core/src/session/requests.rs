@@ -23,6 +23,17 @@ const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// one.
 const LOCAL_DELIVERY_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// Returns whether the error of [`CallerRequest::AwaitDelivery`] shows that no branch of a committed transaction is left to
+/// commit. The coordinator forgets a commit only after every branch has acknowledged it. It reports an abort only if an operator
+/// has committed a branch by hand, or has released a restore.
+#[must_use]
+pub fn proves_completion(error: &RequestError) -> bool {
+    matches!(
+        error,
+        RequestError::Rejected(Rejection::NotFound { .. } | Rejection::Invalid { .. })
+    )
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct PendingRequest {
     /// `None` once the caller has stopped waiting.

@@ -4,18 +4,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sqlx::MySqlConnection;
-use synod_proto::ids::{FencingToken, UnixMillis};
+use synod_proto::ids::{FencingToken, Gtid, UnixMillis};
 
 use super::message_sql::{MySqlMessageSql, Variables};
 use super::transaction::HANDLER_DEPTH;
 use super::transaction_sql::script;
-use super::{MySqlDatabase, MySqlTransaction, row_locks, termination};
+use super::{Isolation, MySqlDatabase, MySqlTransaction, row_locks, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    ConnectionOwner, DEDUP_TIME_COLUMNS, Dialect, SqlConnection as _, SqlValue, Statement, dedup_times_sql,
-    horizon_sql, in_lock_order, prune, statement, time_value, with_timeout,
+    ConnectionOwner, DEDUP_TIME_COLUMNS, Dialect, QueryResult, SqlConnection as _, SqlValue, Statement,
+    dedup_times_sql, gtid_hex, horizon_sql, in_lock_order, prune, statement, time_value, transaction_of,
+    with_timeout,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
@@ -115,6 +116,37 @@ impl<'a> DeliveriesSql<'a> {
         ));
         Self { begin, is_row }
     }
+
+    /// Decodes the result of `begin`, and has the transaction record the new messages after their handlers.
+    fn evaluate(
+        &self,
+        tx: &mut MySqlTransaction,
+        deliveries: &[&Delivery],
+        mut found: QueryResult,
+        gtid: Option<Gtid>,
+    ) -> DedupState {
+        let horizon = found.rows.pop().unwrap_or_default();
+        let horizon = UnixMillis(horizon.first().map_or(0, SqlValue::integer));
+        let applied: Vec<[SqlValue; 3]> = found.into_arrays().collect();
+        let applied: BTreeMap<_, _> = applied
+            .iter()
+            .map(|[source, id, digest]| ((source.text(), id.text()), digest.integer()))
+            .collect();
+        let gtid = gtid.map_or_else(String::new, |gtid| format!(", gtid = '{}'", gtid_hex(gtid)));
+        let mut stored = Vec::new();
+        for delivery in deliveries {
+            let identity = (&*delivery.source, &*delivery.id);
+            stored.push(applied.get(&identity).copied());
+            if !applied.contains_key(&identity) {
+                let update = format!(
+                    "UPDATE synod_inbox SET is_applied = TRUE{gtid} WHERE {};",
+                    self.is_row[&identity].sql
+                );
+                tx.applied.push_back(tx.store.sql_store.tables.sql(&update));
+            }
+        }
+        DedupState::new(deliveries, &stored, horizon)
+    }
 }
 
 impl InboxStore for MySqlDatabase {
@@ -148,40 +180,44 @@ impl InboxStore for MySqlDatabase {
     ) -> Result<(MySqlTransaction, DedupState), ResourceError> {
         let store = &self.inner.sql_store;
         let mut tx = self.begin_local_within(timeout).await?;
-        let DeliveriesSql { begin, is_row } = DeliveriesSql::new(inbox, deliveries);
+        let mut sql = DeliveriesSql::new(inbox, deliveries);
         let rows = Vec::from_iter(
-            is_row
+            sql.is_row
                 .keys()
                 .map(|&(source, id)| [inbox, &deliveries[0].topic, source, id]),
         );
         row_locks::take_turn(tx.pooled(), rows).await?;
-        let mut found = match with_timeout(store.tables.run_each(tx.pooled(), begin)).await {
+        let begin = std::mem::take(&mut sql.begin);
+        let found = match with_timeout(store.tables.run_each(tx.pooled(), begin)).await {
             Ok(found) => found,
             Err(error) => {
                 tx.into_connection().discard(&error);
                 return Err(error.into());
             }
         };
-        let horizon = found.rows.pop().unwrap_or_default();
-        let horizon = UnixMillis(horizon.first().map_or(0, SqlValue::integer));
-        let applied: Vec<[SqlValue; 3]> = found.into_arrays().collect();
-        let applied: BTreeMap<_, _> = applied
-            .iter()
-            .map(|[source, id, digest]| ((source.text(), id.text()), digest.integer()))
-            .collect();
-        let mut stored = Vec::new();
-        for delivery in deliveries {
-            let identity = (&*delivery.source, &*delivery.id);
-            stored.push(applied.get(&identity).copied());
-            if !applied.contains_key(&identity) {
-                let update = format!(
-                    "UPDATE synod_inbox SET is_applied = TRUE WHERE {};",
-                    is_row[&identity].sql
-                );
-                tx.applied.push_back(store.tables.sql(&update));
-            }
-        }
-        Ok((tx, DedupState::new(deliveries, &stored, horizon)))
+        let state = sql.evaluate(&mut tx, deliveries, found, None);
+        Ok((tx, state))
+    }
+
+    fn for_records(self) -> Self {
+        self.isolation(Isolation::ReadCommitted)
+    }
+
+    async fn record_in_branch(
+        &self,
+        tx: &mut MySqlTransaction,
+        inbox: &str,
+        delivery: &Delivery,
+        gtid: Gtid,
+    ) -> Result<DedupState, ResourceError> {
+        let mut sql = DeliveriesSql::new(inbox, &[delivery]);
+        let begin = std::mem::take(&mut sql.begin);
+        let found = with_timeout(self.inner.sql_store.tables.run_each(tx.pooled(), begin)).await?;
+        Ok(sql.evaluate(tx, &[delivery], found, Some(gtid)))
+    }
+
+    async fn transaction_of(&self, inbox: &str, delivery: &Delivery) -> Result<Option<Gtid>, ResourceError> {
+        transaction_of(&*self.inner.sql_store, inbox, delivery, "consumer").await
     }
 
     async fn prune(&self, inbox: &str, retention: Retention) -> Result<u64, ResourceError> {

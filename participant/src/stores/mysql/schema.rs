@@ -5,11 +5,12 @@ use crate::stores::sql::{
     Migrations, Migrator, SchemaVersion, SqlConnection, SqlValue, SystemTables, with_checksum,
 };
 
-pub(super) const MIGRATIONS: [&str; 4] = [
+pub(super) const MIGRATIONS: [&str; 5] = [
     include_str!("migrations/0001_initial.sql"),
     include_str!("migrations/0002_leases.sql"),
     include_str!("migrations/0003_held_messages.sql"),
     include_str!("migrations/0004_acceptances.sql"),
+    include_str!("migrations/0005_inbox_transactions.sql"),
 ];
 
 /// The procedures that applications call, each with the statement that creates it. No migration does, because

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sqlx::PgConnection;
-use synod_proto::ids::{FencingToken, UnixMillis};
+use synod_proto::ids::{FencingToken, Gtid, UnixMillis};
 
 use super::message_sql::{PostgresMessageSql, unnest};
 use super::{Isolation, PostgresDatabase, PostgresTransaction, termination};
@@ -13,8 +13,8 @@ use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
     DEDUP_TIME_COLUMNS, Dialect, PooledConnection, Replication as _, SqlConnection as _, SqlValue,
-    dedup_times_sql, escape_nul, horizon_sql, in_lock_order, prune, statement, time_value, with_timeout,
-    work_error,
+    dedup_times_sql, escape_nul, gtid_hex, horizon_sql, in_lock_order, prune, statement, time_value,
+    transaction_of, with_timeout, work_error,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
@@ -80,6 +80,7 @@ impl PostgresDatabase {
         connection: &mut PooledConnection<PgConnection>,
         inbox: &str,
         deliveries: &[&Delivery],
+        gtid: Option<Gtid>,
     ) -> Result<DedupState, sqlx::Error> {
         let rows = in_lock_order(deliveries.iter().copied())
             .into_iter()
@@ -94,12 +95,13 @@ impl PostgresDatabase {
         let topic = &*deliveries[0].topic;
         let insert = statement!(
             format!(
-                "INSERT INTO synod_inbox (consumer, topic, source, id, digest, {DEDUP_TIME_COLUMNS}) \
-                 SELECT ?, ?, source, id, digest, ? FROM ? AS given (source, id, unix_ms, digest) \
+                "INSERT INTO synod_inbox (consumer, topic, gtid, source, id, digest, {DEDUP_TIME_COLUMNS}) \
+                 SELECT ?, ?, nullif(?, ''), source, id, digest, ? FROM ? AS given (source, id, unix_ms, digest) \
                  ON CONFLICT DO NOTHING RETURNING source, id"
             ),
             inbox,
             topic,
+            &*gtid.map(gtid_hex).unwrap_or_default(),
             dedup_times_sql(&PostgresMessageSql, &statement!("unix_ms")),
             unnest(rows.collect())
         );
@@ -183,7 +185,7 @@ impl InboxStore for PostgresDatabase {
         timeout: Duration,
     ) -> Result<(PostgresTransaction, DedupState), ResourceError> {
         let mut tx = self.begin_local_within(timeout).await?;
-        match with_timeout(self.deduplicate(tx.pooled(), inbox, deliveries)).await {
+        match with_timeout(self.deduplicate(tx.pooled(), inbox, deliveries, None)).await {
             Ok(found) => {
                 // A duplicate is acknowledged because of an earlier commit, which the standbys may lack.
                 if found.is_new.contains(&false) {
@@ -197,6 +199,28 @@ impl InboxStore for PostgresDatabase {
                 Err(error.into())
             }
         }
+    }
+
+    fn for_records(self) -> Self {
+        self.isolation(Isolation::ReadCommitted)
+    }
+
+    async fn record_in_branch(
+        &self,
+        tx: &mut PostgresTransaction,
+        inbox: &str,
+        delivery: &Delivery,
+        gtid: Gtid,
+    ) -> Result<DedupState, ResourceError> {
+        let found = with_timeout(self.deduplicate(tx.pooled(), inbox, &[delivery], Some(gtid))).await?;
+        if found.is_new.contains(&false) {
+            self.inner.standbys.confirm(tx.pooled()).await?;
+        }
+        Ok(found)
+    }
+
+    async fn transaction_of(&self, inbox: &str, delivery: &Delivery) -> Result<Option<Gtid>, ResourceError> {
+        transaction_of(&*self.inner.sql_store, inbox, delivery, "consumer || ''").await
     }
 
     async fn prune(&self, inbox: &str, retention: Retention) -> Result<u64, ResourceError> {

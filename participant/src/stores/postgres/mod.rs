@@ -204,7 +204,7 @@ use synod_proto::ids::{BranchId, ClusterId, Gtid};
 use tokio::sync::OnceCell;
 
 use crate::resource::{
-    Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, Gate, InDoubtBranch,
+    Blocker, BranchContext, BranchState, Continuation, CoordinatorLink, FinishResult, Gate, InDoubtBranch,
     Ledger, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, RiskMonitor, SnapshotPoint,
     TaskLease, WaitMonitor, Watermark,
 };
@@ -437,8 +437,8 @@ impl ResourceManager for PostgresDatabase {
         Some(WaitMonitor(self.inner.clone()))
     }
 
-    fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
-        self.inner.sql_store.recorder().set_reporter(reporter);
+    fn set_coordinator_link(&self, link: CoordinatorLink) {
+        self.inner.sql_store.recorder().set_link(link);
     }
 
     fn risk_monitor(&self) -> RiskMonitor {

@@ -2,7 +2,7 @@
 //!
 //! | table | key | value |
 //! |---|---|---|
-//! | `synod:inbox` | inbox, topic, source, id | the digest: the deduplication row |
+//! | `synod:inbox` | inbox, topic, source, id | the gtid of the handler's global transaction, if it had one, and the digest: the deduplication row |
 //! | `synod:inbox_time` | inbox, whether the row is timed, the start of its retention, topic, source, id | the message's time: the index for pruning |
 //! | `synod:inbox_horizon` | inbox | the horizon |
 //!
@@ -14,12 +14,12 @@ use std::time::Duration;
 use ::redb::{ReadableTable, TableDefinition, WriteTransaction};
 use bytes::Bytes;
 use synod_proto::codec;
-use synod_proto::ids::UnixMillis;
+use synod_proto::ids::{Gtid, UnixMillis};
 
 use super::format::{AccessError, ByteTable, CorruptRow};
 use super::snapshot::{Snapshot, failed};
 use super::system_tables::{MAX_SWEEP_ROWS, last_number, millis, numbered_key};
-use super::{LocalTransaction, RedbDatabase};
+use super::{LocalTransaction, RedbDatabase, RedbTransaction};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
 use crate::resource::ResourceError;
@@ -44,29 +44,28 @@ impl InboxStore for RedbDatabase {
         _timeout: Duration,
     ) -> Result<(LocalTransaction, DedupState), ResourceError> {
         let mut tx = self.begin_local()?;
-        let keys: Vec<_> = deliveries
-            .iter()
-            .map(|delivery| row_key(inbox, delivery))
-            .collect();
-        // Locking in sorted order prevents deadlocks between overlapping batches.
-        let mut sorted: Vec<_> = keys.iter().collect();
-        sorted.sort_unstable();
-        for key in sorted {
-            tx.lock_system_row(APPLIED_NAME, key).await?;
-        }
-        let state = dedup_state(&self.snapshot()?, inbox, deliveries, &keys)?;
-        let now = self.inner.core.now();
-        for (index, key) in keys.iter().enumerate() {
-            if state.is_new[index] {
-                let time_key = time_key(inbox, deliveries[index], now);
-                let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
-                let time = deliveries[index].time.map_or(0, |time| time.0);
-                tx.put_system_row(APPLIED_NAME, key, number(digest(deliveries[index])))
-                    .await?;
-                tx.put_system_row(TIMES_NAME, &time_key, number(time)).await?;
-            }
-        }
+        let state = self.deduplicate(&mut tx, inbox, deliveries, None).await?;
         Ok((tx, state))
+    }
+
+    async fn record_in_branch(
+        &self,
+        tx: &mut Box<RedbTransaction>,
+        inbox: &str,
+        delivery: &Delivery,
+        gtid: Gtid,
+    ) -> Result<DedupState, ResourceError> {
+        self.deduplicate(tx, inbox, &[delivery], Some(gtid)).await
+    }
+
+    async fn transaction_of(&self, inbox: &str, delivery: &Delivery) -> Result<Option<Gtid>, ResourceError> {
+        let applied = self.snapshot()?.tx().open_table(APPLIED).map_err(failed)?;
+        let row = applied.get(&row_key(inbox, delivery)[..]).map_err(failed)?;
+        Ok(row.and_then(|row| {
+            row.value()
+                .first_chunk()
+                .and_then(|gtid| Gtid::from_bytes(*gtid).ok())
+        }))
     }
 
     async fn between_deliveries(tx: &mut LocalTransaction) -> Result<(), ResourceError> {
@@ -88,6 +87,42 @@ impl InboxStore for RedbDatabase {
         let inbox = inbox.to_owned();
         self.write_system_tables(move |tx, now| prune(tx, &inbox, retention, now))
             .await
+    }
+}
+
+impl RedbDatabase {
+    /// Locks the deliveries' rows, and inserts the missing ones.
+    async fn deduplicate(
+        &self,
+        tx: &mut RedbTransaction,
+        inbox: &str,
+        deliveries: &[&Delivery],
+        gtid: Option<Gtid>,
+    ) -> Result<DedupState, ResourceError> {
+        let keys: Vec<_> = deliveries
+            .iter()
+            .map(|delivery| row_key(inbox, delivery))
+            .collect();
+        // Locking in sorted order prevents deadlocks between overlapping batches.
+        let mut sorted: Vec<_> = keys.iter().collect();
+        sorted.sort_unstable();
+        for key in sorted {
+            tx.lock_system_row(APPLIED_NAME, key).await?;
+        }
+        let state = dedup_state(&self.snapshot()?, inbox, deliveries, &keys)?;
+        let now = self.inner.core.now();
+        for (index, key) in keys.iter().enumerate() {
+            if state.is_new[index] {
+                let time_key = time_key(inbox, deliveries[index], now);
+                let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
+                let time = deliveries[index].time.map_or(0, |time| time.0);
+                let mut row = gtid.map_or_else(Vec::new, |gtid| gtid.to_bytes().into());
+                row.extend(digest(deliveries[index]).to_be_bytes());
+                tx.put_system_row(APPLIED_NAME, key, row.into()).await?;
+                tx.put_system_row(TIMES_NAME, &time_key, number(time)).await?;
+            }
+        }
+        Ok(state)
     }
 }
 

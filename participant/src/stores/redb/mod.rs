@@ -74,7 +74,7 @@ use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, UnixMillis};
 
 use crate::outbox::store::{DeliveryRecorder, Hints};
 use crate::resource::{
-    Blocker, BranchContext, BranchState, DeliveryReporter, FencingStore, FinishResult, Gate, InDoubtBranch,
+    Blocker, BranchContext, BranchState, CoordinatorLink, FencingStore, FinishResult, Gate, InDoubtBranch,
     Ledger, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, RiskMonitor, Watermark,
 };
 use crate::stores::{RESTORE_COUNT_KEY, Rebind, check_cluster_id};
@@ -479,8 +479,8 @@ impl ResourceManager for RedbDatabase {
         Ok(format!("{:p}", self.inner))
     }
 
-    fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
-        self.inner.recorder.set_reporter(reporter);
+    fn set_coordinator_link(&self, link: CoordinatorLink) {
+        self.inner.recorder.set_link(link);
     }
 
     fn risk_monitor(&self) -> RiskMonitor {

@@ -316,7 +316,8 @@ impl OutboxTables for RedbOutboxTables {
 
     async fn list(&self, side: Side, filter: &MessageFilter) -> Result<Vec<StoredMessage>, ResourceError> {
         let filter = filter.clone();
-        self.query(move |tables, _| tables.list(side, &filter)).await
+        self.query(move |tables, now| tables.list(side, &filter, now))
+            .await
     }
 
     async fn content(&self, row: &RowId) -> Result<Option<Delivery>, ResourceError> {

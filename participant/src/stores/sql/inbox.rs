@@ -1,6 +1,6 @@
 //! The inbox's tables in an SQL database. Each database's `0001_initial.sql` describes them.
 
-use synod_proto::ids::UnixMillis;
+use synod_proto::ids::{Gtid, UnixMillis};
 
 use super::outbox::MAX_STATEMENT_ROWS;
 use super::statement::{duration_value, time_value};
@@ -40,6 +40,28 @@ pub(in crate::stores) fn horizon_sql(sql: &dyn MessageSql, inbox: Statement) -> 
         sql.unix_ms(statement!("horizon")),
         inbox
     )
+}
+
+/// See [`InboxStore::transaction_of`](crate::inbox::store::InboxStore::transaction_of). `consumer_column` is an
+/// expression for that column with which the server chooses the primary key.
+pub(in crate::stores) async fn transaction_of(
+    database: &dyn SystemDatabase,
+    inbox: &str,
+    delivery: &Delivery,
+    consumer_column: &str,
+) -> Result<Option<Gtid>, ResourceError> {
+    let select = statement!(
+        format!(
+            "SELECT coalesce(gtid, '') FROM ? WHERE {consumer_column} = ? AND topic = ? AND source = ? AND id = ?"
+        ),
+        database.dialect().messages.indexed("synod_inbox", "PRIMARY"),
+        inbox,
+        &*delivery.topic,
+        &*delivery.source,
+        &*delivery.id
+    );
+    let found = database.run_messaging(vec![select]).await?;
+    Ok(found.value().and_then(|gtid| gtid.text().parse().ok()))
 }
 
 /// See [`InboxStore::prune`](crate::inbox::store::InboxStore::prune).

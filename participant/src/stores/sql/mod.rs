@@ -58,7 +58,9 @@ pub(crate) use database::AgentLimits;
 pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
 pub(super) use foreign_branches::ForeignBranches;
 pub(super) use hint_connection::HINT_CHECK_INTERVAL;
-pub(super) use inbox::{DEDUP_TIME_COLUMNS, dedup_times_sql, horizon_sql, in_lock_order, prune};
+pub(super) use inbox::{
+    DEDUP_TIME_COLUMNS, dedup_times_sql, horizon_sql, in_lock_order, prune, transaction_of,
+};
 pub(crate) use lock_waits::BranchTag;
 pub(super) use lock_waits::{LockOwner, LockPoller, LockViews, ServerWait, local_session};
 pub(super) use outbox::SqlOutboxTables;

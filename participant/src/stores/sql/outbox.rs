@@ -10,8 +10,8 @@ use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{Gtid, ResourceId, Sequence};
 
 use super::outbox_rows::{
-    boolean, decode_count, decode_queue, decode_row_id, decode_time, in_queue, in_state, is_on_side,
-    is_one_of, park_sql, queued_columns, queued_message, row_values, time_column,
+    IS_QUEUED, boolean, decode_count, decode_queue, decode_row_id, decode_time, in_queue, in_state,
+    is_on_side, is_one_of, park_sql, queued_columns, queued_message, row_values, time_column,
 };
 use super::polls::Polls;
 use super::statement::unindexed;
@@ -79,14 +79,15 @@ impl SqlOutboxTables {
 
     /// Adds the statistics of the rows to the queues, and adds the queues that have rows but no subscription.
     async fn count_rows(&self, queues: &mut BTreeMap<Queue, QueueStatus>) -> Result<(), ResourceError> {
-        let is_pending = || in_state(MessageState::Pending);
+        let is_pending = || in_state(self.sql, MessageState::Pending);
         let oldest = statement!("min(CASE WHEN ? THEN message_time END)", is_pending());
         let select = statement!(
-            "SELECT consumer, topic, count(CASE WHEN ? THEN 1 END), count(deliver_at), \
+            "SELECT consumer, topic, count(CASE WHEN ? THEN 1 END), count(CASE WHEN ? THEN 1 END), \
              count(CASE WHEN is_dead THEN 1 END), coalesce(?, -1), ?, \
              coalesce(min(CASE WHEN ? AND length(reason) > 0 THEN sequence END), 0) \
              FROM synod_outbox GROUP BY consumer, topic",
             is_pending(),
+            in_state(self.sql, MessageState::Scheduled),
             self.sql.unix_ms(oldest),
             self.sql.unix_ms(self.sql.now()),
             is_pending()
@@ -290,7 +291,7 @@ impl OutboxTables for SqlOutboxTables {
             self.run(self.sql.delete("synod_outbox", is_delivered)).await?;
         }
         for failed in results.failed.chunks(MAX_STATEMENT_ROWS) {
-            let is_pending = statement!("? AND ?", in_queue(queue), in_state(MessageState::Pending));
+            let is_pending = statement!("? AND ?", in_queue(queue), statement!(IS_QUEUED));
             let record = self.sql.record_failures(failed, unindexed(is_pending));
             self.database.run_messaging(record).await?;
         }
@@ -413,13 +414,14 @@ impl OutboxTables for SqlOutboxTables {
                     .map(|value| statement!(format!("{column} = ?"), value)),
             );
         }
-        conditions.extend(filter.state.map(in_state));
+        conditions.extend(filter.state.map(|state| in_state(self.sql, state)));
         let select = statement!(
             "SELECT sequence, consumer, topic, source, id, gtid, message_key, ?, ?, \
-             CASE WHEN deliver_at IS NULL THEN 0 ELSE 1 END, is_dead, attempt_count, coalesce(reason, '') \
+             CASE WHEN ? THEN 1 ELSE 0 END, is_dead, attempt_count, coalesce(reason, '') \
              FROM synod_outbox WHERE sequence > ? AND ? ORDER BY sequence LIMIT ?",
             time_column(self.sql),
             statement!(self.database.dialect().body_bytes),
+            in_state(self.sql, MessageState::Scheduled),
             i64::try_from(filter.after.0).unwrap_or(i64::MAX),
             unindexed(Statement::join(" AND ", conditions)),
             filter.max_count
@@ -462,11 +464,12 @@ impl OutboxTables for SqlOutboxTables {
                  requeue_count = requeue_count + 1 WHERE ?",
                 self.outbox("PRIMARY"),
                 boolean(*force),
-                is_one_of(self.sql, rows, in_state(MessageState::Dead))
+                is_one_of(self.sql, rows, in_state(self.sql, MessageState::Dead))
             ),
-            AdminChange::Delete { rows, state } => self
-                .sql
-                .delete("synod_outbox", is_one_of(self.sql, rows, in_state(*state))),
+            AdminChange::Delete { rows, state } => self.sql.delete(
+                "synod_outbox",
+                is_one_of(self.sql, rows, in_state(self.sql, *state)),
+            ),
             AdminChange::Subscribe(queue) => self.insert_subscription(queue),
             AdminChange::Unsubscribe(queue) => self.sql.delete("synod_outbox_subscription", in_queue(queue)),
             AdminChange::Accept(row) => risks::insert_sql(self.database.dialect(), row),

@@ -171,12 +171,20 @@ pub(in crate::stores) fn is_on_side(side: Side) -> Statement {
     })
 }
 
-pub(super) fn in_state(state: MessageState) -> Statement {
-    statement!(match state {
-        MessageState::Scheduled => "deliver_at IS NOT NULL",
-        MessageState::Pending => "deliver_at IS NULL AND is_dead = FALSE",
-        MessageState::Dead => "is_dead = TRUE",
-    })
+/// The conditions that a row still has its due time, and that it has none and is not dead.
+pub(super) const IS_UNRELEASED: &str = "deliver_at IS NOT NULL";
+pub(super) const IS_QUEUED: &str = "deliver_at IS NULL AND is_dead = FALSE";
+
+/// A message is pending from its due time, even if no relay has released it.
+pub(super) fn in_state(sql: &dyn MessageSql, state: MessageState) -> Statement {
+    match state {
+        MessageState::Scheduled => statement!("deliver_at > ?", sql.now()),
+        MessageState::Pending => statement!(
+            "is_dead = FALSE AND (deliver_at IS NULL OR deliver_at <= ?)",
+            sql.now()
+        ),
+        MessageState::Dead => statement!("is_dead = TRUE"),
+    }
 }
 
 /// Returns the condition that selects, by primary key, those of the rows that meet a further condition.

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use synod_proto::ids::Sequence;
 
 use super::outbox::MAX_STATEMENT_ROWS;
-use super::outbox_rows::{decode_row_id, in_queue, in_state, is_one_of};
+use super::outbox_rows::{IS_UNRELEASED, decode_row_id, in_queue, is_one_of};
 use super::waiting_rows::{IS_ACTIVE, ReviewState, WaitingRows, is_ready};
 use super::{BoundUse, ServerBound, SqlValue, Statement, SystemDatabase, statement};
 use crate::outbox::DeadLetterPolicy;
-use crate::outbox::store::{MessageState, Queue};
+use crate::outbox::store::Queue;
 use crate::resource::ResourceError;
 
 /// Maximum number of queues that one statement polls.
@@ -181,7 +181,7 @@ impl Polls {
         );
         let due = self.database.run_messaging(vec![select]).await?;
         let due = Vec::from_iter(due.into_arrays().map(decode_row_id));
-        let is_scheduled = statement!("? AND ?", in_queue(queue), in_state(MessageState::Scheduled));
+        let is_scheduled = statement!("? AND ?", in_queue(queue), statement!(IS_UNRELEASED));
         let release = sql.release(is_one_of(sql, &due, is_scheduled));
         self.database.run_messaging(release).await.map(drop)
     }

@@ -23,5 +23,5 @@ PREPARE add_column FROM @change;
 EXECUTE add_column;
 
 ALTER TABLE synod_schema
-    ADD COLUMN checksum_5 VARCHAR(64) NOT NULL DEFAULT '<checksum>',
-    ADD COLUMN oldest_compatible_5 BIGINT NOT NULL DEFAULT 1;
+    ADD COLUMN checksum_6 VARCHAR(64) NOT NULL DEFAULT '<checksum>',
+    ADD COLUMN oldest_compatible_6 BIGINT NOT NULL DEFAULT 1;

@@ -219,15 +219,15 @@ async fn h9_unexpected_query_result_is_not_an_outage() {
         let error = ResourceError::from(cause);
         assert_eq!(synod::http_status(&error), 500);
         assert_eq!(
-            synod::inbox::simulation::classify_handler_error(error.into(), 1),
+            synod::inbox::simulation::classify_handler_error(error.into()),
             expected
         );
     }
 }
 
-/// H9: the database is up, so these handlers are not retried forever.
+/// H9, T37: sqlx reports too many parameters like a broken connection, but that is the handler's fault.
 #[tokio::test]
-async fn h9_handler_that_always_gets_a_transient_error_ends_in_a_dead_letter() {
+async fn h9_retryable_errors_cost_no_attempt_however_often_they_recur() {
     let (orders, billing) = (Database::new().await, Database::new().await);
     let inbox = Inbox::builder(&billing.store, BILLING).handle(TOPIC, async |delivery, mut tx| {
         match &delivery.key[..] {
@@ -244,10 +244,20 @@ async fn h9_handler_that_always_gets_a_transient_error_ends_in_a_dead_letter() {
         Ok(())
     });
     let service = Instance::start(&orders.url, consumer(BILLING, inbox.open().await.unwrap())).await;
-    for key in ["deadlock", "killed", "ignored", "parameters"] {
+    service.send("parameters", "1").await;
+    wait_for_counts(&service.admin, 0, 0, 1).await;
+    for key in ["deadlock", "killed", "ignored"] {
         service.send(key, "1").await;
     }
-    wait_for_counts(&service.admin, 0, 0, 4).await;
+    let much_retried_count = async || {
+        let pending = service
+            .admin
+            .list(&in_state(MessageState::Pending))
+            .await
+            .unwrap();
+        pending.iter().filter(|row| row.attempt_count > 10).count()
+    };
+    eventually_eq(much_retried_count, 3).await;
 }
 
 /// H9: 12 topics have more messages than there are connections, and no handler of theirs returns.

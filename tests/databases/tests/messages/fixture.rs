@@ -38,6 +38,13 @@ impl Database {
     }
 
     pub(super) async fn on(server: &PrivateServer) -> Self {
+        let database = Self::unbound(server).await;
+        database.store.identity(Some(CLUSTER_ID)).await.unwrap();
+        database
+    }
+
+    /// Creates a database that belongs to no coordinator yet.
+    pub(super) async fn unbound(server: &PrivateServer) -> Self {
         let name = format!("messages_{}", COUNT.fetch_add(1, Ordering::Relaxed));
         let url = server.create_database(&name).unwrap();
         let mut owner = connect(&url).await;
@@ -46,8 +53,7 @@ impl Database {
                 format!("CREATE TABLE {table} (number {SERIAL}, name VARCHAR(40), body VARCHAR(40))");
             run(&mut owner, &create).await.unwrap();
         }
-        let store = Store::open(&url).await.unwrap();
-        store.identity(Some(CLUSTER_ID)).await.unwrap();
+        Store::open(&url).await.unwrap();
         run(&mut owner, GRANT).await.unwrap();
         let (scheme, address) = (url.split_once("://").unwrap().0, url.split_once('@').unwrap().1);
         let url = format!("{scheme}://clerk@{address}");

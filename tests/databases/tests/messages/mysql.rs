@@ -1,6 +1,9 @@
 //! The types and SQL with which the message tests run against MySQL and MariaDB.
 
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "attempts.rs"]
+mod attempts;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "clocks.rs"]
 mod clocks;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
@@ -20,6 +23,9 @@ mod procedures;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "publishing.rs"]
 mod publishing;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "transactional.rs"]
+mod transactional;
 
 use std::sync::LazyLock;
 

@@ -1,6 +1,9 @@
 //! The types and SQL with which the message tests run against PostgreSQL.
 
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "attempts.rs"]
+mod attempts;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "clocks.rs"]
 mod clocks;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
@@ -26,6 +29,9 @@ mod publishing;
 mod sequences;
 #[path = "topic_lock.rs"]
 mod topic_lock;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "transactional.rs"]
+mod transactional;
 
 use std::sync::LazyLock;
 

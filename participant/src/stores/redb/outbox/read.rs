@@ -119,7 +119,7 @@ impl QueueReader {
             let status = queues
                 .entry(row.queue())
                 .or_insert_with_key(|queue| empty(queue, false));
-            match row.message_state() {
+            match row.message_state(now) {
                 MessageState::Scheduled => status.scheduled_count += 1,
                 MessageState::Dead => status.dead_count += 1,
                 MessageState::Pending => {
@@ -137,7 +137,12 @@ impl QueueReader {
         Ok(queues.into_values().collect())
     }
 
-    pub(crate) fn list(&self, side: Side, filter: &MessageFilter) -> Result<Vec<StoredMessage>, AccessError> {
+    pub(crate) fn list(
+        &self,
+        side: Side,
+        filter: &MessageFilter,
+        now: UnixMillis,
+    ) -> Result<Vec<StoredMessage>, AccessError> {
         let matches =
             |wanted: &Option<String>, value: &str| wanted.as_deref().is_none_or(|wanted| wanted == value);
         let mut messages = Vec::new();
@@ -145,7 +150,7 @@ impl QueueReader {
         while messages.len() < filter.max_count
             && let Some((sequence, row)) = rows.next().transpose()?
         {
-            let state = row.message_state();
+            let state = row.message_state(now);
             if row.consumer.starts_with(INBOX_PREFIX) == (side == Side::Inbox)
                 && matches(&filter.consumer, &row.consumer)
                 && matches(&filter.topic, &row.topic)

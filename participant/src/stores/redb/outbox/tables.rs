@@ -85,10 +85,11 @@ impl MessageRow {
         }
     }
 
-    pub(crate) fn message_state(&self) -> MessageState {
+    /// A message is pending from its due time, even if no relay has released it.
+    pub(crate) fn message_state(&self, now: UnixMillis) -> MessageState {
         match self.state {
-            RowState::Scheduled { .. } => MessageState::Scheduled,
-            RowState::Ready | RowState::Retrying { .. } => MessageState::Pending,
+            RowState::Scheduled { due_at } if due_at > now => MessageState::Scheduled,
+            RowState::Scheduled { .. } | RowState::Ready | RowState::Retrying { .. } => MessageState::Pending,
             RowState::Dead => MessageState::Dead,
         }
     }

@@ -7,7 +7,7 @@ use synod_proto::ids::{Sequence, UnixMillis};
 
 use super::tables::{MessageContent, MessageRow, QueueWriter, RowState};
 use crate::outbox::Delivery;
-use crate::outbox::store::{AdminChange, Failure, MessageState, Queue, RelayResults};
+use crate::outbox::store::{AdminChange, Failure, Queue, RelayResults};
 use crate::stores::redb::format::{AccessError, read_row};
 use crate::stores::redb::system_tables::{MAX_SWEEP_ROWS, append_audit_record, insert_acceptance, millis};
 
@@ -70,7 +70,7 @@ pub(crate) fn apply_results(
     }
     for (id, failure) in results.failed {
         if let Some(mut row) = tables.find(&id)?.filter(is_in_queue)
-            && row.message_state() == MessageState::Pending
+            && matches!(row.state, RowState::Ready | RowState::Retrying { .. })
             && row.requeue_count == failure.requeue_count
         {
             record_failure(&mut row, failure, now);
@@ -126,7 +126,7 @@ pub(crate) fn change(
         }
         AdminChange::Delete { rows, state } => {
             for id in rows {
-                if let Some(row) = tables.find(id)?.filter(|row| row.message_state() == *state) {
+                if let Some(row) = tables.find(id)?.filter(|row| row.message_state(now) == *state) {
                     tables.delete(id.sequence, &row)?;
                     changed_count += 1;
                 }

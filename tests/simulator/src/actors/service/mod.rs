@@ -258,6 +258,7 @@ impl SimService {
             .in_doubt(store.resource)
             .into_iter()
             .map(|(branch, _)| branch)
+            .filter(|branch| !self.is_of_handler(branch.gtid))
             .collect();
         if prepared.is_empty() {
             return;
@@ -267,6 +268,12 @@ impl SimService {
         ctx.databases.note_manual_rollback(branch);
         let _is_done = tasks::poll_ready(store.redb.abort(&branch));
         store.touch(branch, None);
+    }
+
+    /// A rollback of one of these branches would leave a message with its row or its effect only.
+    fn is_of_handler(&self, gtid: synod_proto::ids::Gtid) -> bool {
+        let messages = self.setup.messages.as_ref();
+        messages.is_some_and(|messages| messages.history.borrow().handler_transactions.contains_key(&gtid))
     }
 
     fn count(&self, what: &'static str) {

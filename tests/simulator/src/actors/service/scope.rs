@@ -15,7 +15,7 @@ use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
-use synod::resource::BranchContext;
+use synod::resource::{BranchContext, PrepareResult};
 use synod_coordinator_core::random::Random;
 use synod_participant_core::call_context::CallContext;
 use synod_participant_core::scope::TransactionScope;
@@ -48,6 +48,8 @@ pub(super) struct SimScope {
     /// The steps that have begun, and the branch of those whose try has succeeded.
     pub(super) steps: RefCell<Vec<StepId>>,
     pub(super) step_branch: Cell<Option<SimStepBranch>>,
+    /// The branch with a message's row, which is prepared before the work.
+    pub(super) early_branch: Cell<Option<(BranchId, PrepareResult)>>,
     has_expired: Cell<bool>,
     pub(super) is_victim: Cell<bool>,
     /// Cancels the work that [`run`](Self::run) is running.
@@ -91,6 +93,7 @@ impl SimScope {
             shared: Cell::new(None),
             steps: RefCell::default(),
             step_branch: Cell::new(None),
+            early_branch: Cell::new(None),
             has_expired: Cell::new(false),
             is_victim: Cell::new(false),
             interrupt: Cell::new(None),
@@ -277,6 +280,10 @@ impl SimScope {
                 .position(|pending| pending.branch() == branch.id())?;
             Some((branch, prepares.remove(index)))
         });
+        let early = self.early_branch.take().and_then(|(id, prepared)| {
+            let index = prepares.iter().position(|pending| pending.branch() == id)?;
+            Some(prepares.remove(index).complete(prepared))
+        });
         let mut work = prepares.pop().zip(self.idle.take());
         let steps = steps.map(|(branch, pending)| {
             // Only some databases and isolation levels can do this. The gtid is random.
@@ -285,7 +292,7 @@ impl SimScope {
         });
         let work = work.map(|(pending, idle)| idle.prepare(&self.state, pending));
         let (work, steps) = join(OptionFuture::from(work), OptionFuture::from(steps)).await;
-        for voted in work.into_iter().chain(steps.into_iter().flatten()) {
+        for voted in work.into_iter().chain(steps.into_iter().flatten()).chain(early) {
             let instance = self.state.core.borrow().instance();
             let _is_first = self.part.borrow_mut().on_vote(voted, instance);
         }

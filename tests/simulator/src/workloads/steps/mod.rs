@@ -112,6 +112,7 @@ pub(super) fn enable(setup: &mut ServiceSetup, provider: ActorId, history: &Shar
                 max_attempts: 2,
                 max_backoff: Duration::from_secs(2),
                 reserves_runs: true,
+                awaits_completion: false,
                 ..RelayOptions::default()
             },
             timeout_us: random.between(500_000, 2_000_000),

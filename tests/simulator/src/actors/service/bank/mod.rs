@@ -621,7 +621,7 @@ async fn probe_work(
     }
 }
 
-fn new_gtid(state: &ProcessState) -> Gtid {
+pub(super) fn new_gtid(state: &ProcessState) -> Gtid {
     let [a, b, c, d, e, f, ..] = state.random(Random::bytes16);
     let (sequence, random) = (u16::from_be_bytes([a, b]), u32::from_be_bytes([c, d, e, f]));
     let initiator = state.core.borrow().instance().tag();

@@ -1,6 +1,6 @@
 //! The inbox of one process: the real scheduler for each topic, the real inbox transaction, and pruning.
 
-use super::{Messaging, ServiceMessage};
+use super::{Messaging, ServiceMessage, TOPICS};
 use crate::actors::ActorId;
 use crate::actors::service::process_state::ProcessState;
 use crate::schedule::Micros;
@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 use synod::inbox::store::{InboxStore as _, Retention};
-use synod::inbox::{Delivery, simulation};
+use synod::inbox::{Delivery, HandlerTransaction, simulation};
 use synod::outbox::SendErrorKind;
+use synod::stores::redb::RedbDatabase;
 use synod_participant_core::Timestamp;
-use synod_participant_core::inbox::{Batch, BatchError, HandlerInput, Scheduler};
+use synod_participant_core::inbox::{Batch, BatchError, HandlerInput, MAX_BATCH_LEN, Scheduler};
 
 /// Maximum time that a run waits for others.
 const MAX_GROUPING_US: Micros = 40_000;
@@ -54,7 +55,15 @@ impl SimInbox {
             let mut schedulers = messages.inbox.schedulers.borrow_mut();
             for (caller, run) in messages.inbox.arrived.take() {
                 let topic = run.first().map_or_else(String::new, |first| first.topic.clone());
-                schedulers.entry(topic).or_default().submit(caller, run);
+                let max_batch_len = if is_transactional(&messages, &topic) {
+                    1
+                } else {
+                    MAX_BATCH_LEN
+                };
+                let scheduler = schedulers
+                    .entry(topic)
+                    .or_insert_with(|| Scheduler::new(max_batch_len));
+                scheduler.submit(caller, run);
             }
         });
     }
@@ -90,25 +99,31 @@ impl SimInbox {
     }
 }
 
+fn is_transactional(messages: &Messaging, topic: &str) -> bool {
+    messages.setup.callee.is_some() && topic == TOPICS[1]
+}
+
 async fn apply(messages: &Rc<Messaging>, process: &Rc<ProcessState>, batch: Batch<Caller>) {
     let (inbox, store, deliveries) = (&messages.inbox, messages.store(), batch.deliveries());
     process.disk_latency().await;
     let mut handled_count = 0;
-    let handle = |mut one: Vec<_>, tx| {
-        handled_count += 1;
-        messages.handle(process, one.remove(0), tx)
+    let result = if is_transactional(messages, &deliveries[0].topic) {
+        let applied = messages.apply_in_transaction(process, deliveries[0]).await;
+        handled_count = usize::from(applied == Ok(true));
+        applied.map(drop).map_err(|error| BatchError {
+            index: Some(0),
+            error,
+        })
+    } else {
+        let handle = |mut one: Vec<_>, mut tx: HandlerTransaction<RedbDatabase>| {
+            handled_count += 1;
+            async move { messages.handle(process, one.remove(0), &mut tx).await }
+        };
+        // redb ignores the timeout.
+        let (name, input) = (&messages.setup.name, HandlerInput::Message);
+        let applying = simulation::apply(&store, name, &deliveries, Duration::MAX, input, handle);
+        applying.await.map(drop)
     };
-    // redb ignores the timeout.
-    let result = simulation::apply(
-        &store,
-        &messages.setup.name,
-        &deliveries,
-        Duration::MAX,
-        HandlerInput::Message,
-        handle,
-    )
-    .await
-    .map(drop);
     record(messages, &deliveries, handled_count, &result);
     if let Some(retention) = messages.setup.retention
         && !inbox.is_prune_planned.replace(true)

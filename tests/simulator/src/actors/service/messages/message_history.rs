@@ -1,11 +1,12 @@
 //! History of the messaging workload, which the checkers use in addition to the tables. A message is named by the text
 //! form of its id.
 
+use crate::actors::databases::{ModelDatabases, RowState};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use synod::stores::redb::RedbDatabase;
-use synod_proto::ids::{BranchId, ResourceId, UnixMillis};
+use synod_proto::ids::{BranchId, Gtid, ResourceId, UnixMillis};
 
 /// Scripted behavior of a message's handlers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +74,13 @@ pub struct MessageHistory {
     pub committed_before_rollback: BTreeSet<String>,
     /// The messages whose handlers ran since the last check.
     pub(super) handled: Vec<String>,
+    /// The transactions that handlers have begun, each with its message.
+    pub handler_transactions: BTreeMap<Gtid, String>,
+    /// The messages that transactional handlers have acknowledged since the last check, each with its inbox's database.
+    pub(super) acknowledged: Vec<(ResourceId, String)>,
+    /// Branches that were still prepared when a message was released, and so must never commit. Each has its database, and what
+    /// was released.
+    pub(super) left_behind: BTreeMap<BranchId, (ResourceId, String)>,
     last_number: u64,
     /// Coverage counters.
     pub counts: BTreeMap<&'static str, u64>,
@@ -92,6 +100,24 @@ impl MessageHistory {
     pub(super) fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
+    }
+
+    /// Notes the transaction's prepared branches. They are harmless only if its commit does not include them.
+    pub(super) fn expect_complete(&mut self, databases: &ModelDatabases, gtid: Gtid, what: &str) {
+        for (resource, branch) in databases.prepared().filter(|(_, branch)| branch.gtid == gtid) {
+            self.left_behind.insert(branch, (resource, what.to_owned()));
+        }
+    }
+
+    pub(super) fn check_left_behind(&mut self, databases: &ModelDatabases) {
+        self.left_behind.retain(|branch, (resource, what)| {
+            let state = databases.state(*resource, *branch);
+            if state == Some(RowState::Committed) && !databases.is_settled(*branch) {
+                self.violations
+                    .push(format!("{what} before the branch {branch} had committed"));
+            }
+            state == Some(RowState::Prepared)
+        });
     }
 
     pub(super) fn delivery(&mut self, consumer: &str, id: &str) -> &mut DeliveryHistory {

@@ -6,6 +6,7 @@
 //! | this one | `outbox/poller.rs`: subscribing and polling |
 //! | `relay` | `outbox/worker.rs` and a sink: one relay of one queue |
 //! | `inbox` | `inbox`: scheduling, applying and pruning |
+//! | `transactional` | `inbox/transactional.rs`: a handler that begins a transaction |
 //! | `operator` | an operator who resolves dead letters |
 //! | `work` | application code: publishing and handlers |
 //! | `message_history` | nothing: it records the history for the checkers |
@@ -14,6 +15,7 @@ mod inbox;
 mod message_history;
 mod operator;
 mod relay;
+mod transactional;
 mod work;
 
 pub use message_history::{MessageHistory, PublishedMessage, SharedMessageHistory};
@@ -84,6 +86,8 @@ pub struct MessageSetup {
     pub poison_ppm: u64,
     /// How long its inbox keeps deduplication rows; `None` keeps them forever.
     pub retention: Option<Micros>,
+    /// If it is set, the handler of the second topic is transactional, and calls this service.
+    pub callee: Option<ActorId>,
     pub history: SharedMessageHistory,
 }
 
@@ -253,12 +257,15 @@ impl Messaging {
         }
     }
 
-    /// Checks that no message is delivered before the branch that published it has committed (H2).
+    /// Checks that no message is delivered before its transaction is complete (H2, T38), and likewise for the
+    /// acknowledgement of a transactional handler (T39).
     pub(super) fn check(&self, databases: &mut ModelDatabases) {
         let mut history = self.history();
         for id in std::mem::take(&mut history.handled) {
             let source = history.published[&id].source;
             if let Some(branch) = history.scripts[&id].branch {
+                let what = format!("T38: message {id} was delivered");
+                history.expect_complete(databases, branch.gtid, &what);
                 let state = databases.state(source, branch);
                 if state != Some(RowState::Committed) {
                     let text = format!("message {id} was delivered, but its branch {branch} is {state:?}");
@@ -279,6 +286,17 @@ impl Messaging {
                 history.count("message delivered while an in-doubt branch withheld others");
             }
         }
+        for (inbox, id) in std::mem::take(&mut history.acknowledged) {
+            let what = format!("T39: message {id} was acknowledged");
+            let rows = databases.branches(inbox).into_iter();
+            let applied = rows.filter(|branch| databases.state(inbox, *branch) == Some(RowState::Committed));
+            for branch in applied {
+                if history.handler_transactions.get(&branch.gtid) == Some(&id) {
+                    history.expect_complete(databases, branch.gtid, &what);
+                }
+            }
+        }
+        history.check_left_behind(databases);
         for text in history.violations.drain(..) {
             databases.note_violation(text);
         }

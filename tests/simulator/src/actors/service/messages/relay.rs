@@ -1,6 +1,7 @@
 //! Drives the real relay core of one queue: its operations on the tables, and its runs over the network. This module
 //! makes no decisions.
 
+use super::transactional::is_complete;
 use super::work::INJECTED_FAILURE;
 use super::{ConsumerSetup, Messaging, ServiceMessage};
 use crate::actors::service::process_state::ProcessState;
@@ -18,8 +19,8 @@ use synod::resource::ResourceError;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::Timestamp;
 use synod_participant_core::relay::{
-    Load, Operation, Partitions, QueueMember, QueuedMessage, Relay, RelayResults, RelayState, RunId,
-    plan_share,
+    CompletionQuery, Incomplete, Load, Operation, Partitions, QueueMember, QueuedMessage, Relay,
+    RelayResults, RelayState, RunId, plan_share,
 };
 use synod_participant_core::session::SessionInput;
 use synod_proto::ids::Sequence;
@@ -37,6 +38,10 @@ const STALL_PPM: u64 = 20_000;
 /// Share of the polls at which it reports that it is saturated, and that it is idle. Its real load would cause few handovers.
 const SATURATED_PPM: u64 = 200_000;
 const IDLE_PPM: u64 = 200_000;
+
+/// How long a check and a watch wait for a transaction's completion. The library's watch is longer.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(200);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What an SQL database stores about a shared queue.
 #[derive(Default)]
@@ -177,6 +182,12 @@ impl SimRelay {
     /// Starts the runs and the operation that are due.
     pub(super) fn pump(self: &Rc<Self>, messages: &Rc<Messaging>, process: &Rc<ProcessState>) {
         let (mut core, now) = (self.core.borrow_mut(), process.now());
+        while let Some(query) = core.poll_completion_query() {
+            let own = self.clone();
+            messages.spawn(process, async move |messages, process| {
+                own.query_completion(&messages, &process, query).await;
+            });
+        }
         while let Some((id, run)) = core.poll_run(now) {
             let own = self.clone();
             messages.spawn(process, async move |messages, process| {
@@ -191,6 +202,28 @@ impl SimRelay {
                 }
             });
         }
+    }
+
+    async fn query_completion(&self, messages: &Messaging, process: &ProcessState, query: CompletionQuery) {
+        let timeout = match query {
+            CompletionQuery::Check(_) => CHECK_TIMEOUT,
+            CompletionQuery::Watch(_) => WATCH_TIMEOUT,
+        };
+        let is_complete = is_complete(process, query.gtid(), timeout).await;
+        messages.count(match (query, is_complete) {
+            (CompletionQuery::Check(_), true) => "message's transaction was complete",
+            (CompletionQuery::Watch(_), true) => "completion woke a relay",
+            (_, false) => "message waited for its transaction",
+        });
+        let incomplete = Incomplete {
+            reason: "its transaction is incomplete".to_owned(),
+            age: WATCH_TIMEOUT,
+            has_coordinator: true,
+        };
+        let result = is_complete.then_some(()).ok_or(incomplete);
+        self.core
+            .borrow_mut()
+            .on_completion(process.now(), query, &result);
     }
 
     async fn send(

@@ -8,7 +8,7 @@ use crate::actors::service::process_state::ProcessState;
 use crate::rng::{pick, random_u32};
 use crate::schedule::Micros;
 use std::collections::BTreeSet;
-use synod::inbox::{Delivery, HandlerTransaction, simulation};
+use synod::inbox::{Delivery, simulation};
 use synod::outbox::store::{OutboxStore as _, source_of};
 use synod::outbox::{Message, PublishError, SendError};
 use synod::resource::ResourceError;
@@ -36,6 +36,9 @@ pub(super) const INJECTED_FAILURE: &str = "injected failure of ";
 const BRANCH_PPM: u64 = 200_000;
 
 const HANDLER_TIMEOUT_US: Micros = 1_500_000;
+
+/// Two poison messages look like an outage, and the operator sees only dead letters. So after this many failures, they time out.
+const MAX_PLAIN_FAILURES: u32 = 8;
 
 /// Maximum delay of a scheduled message.
 const MAX_DELAY_MS: u64 = 8_000;
@@ -169,7 +172,7 @@ impl Messaging {
         &self,
         process: &ProcessState,
         delivery: Delivery,
-        mut tx: HandlerTransaction<RedbDatabase>,
+        tx: &mut RedbTransaction,
     ) -> Result<(), SendError> {
         let Some(behavior) = self.check_delivery(&delivery) else {
             let text = format!("a delivery differs from every published message: {delivery:?}");
@@ -183,24 +186,27 @@ impl Messaging {
             seen.handler_count += 1;
             (number, *seen)
         };
-        let classify =
-            |error: ResourceError| simulation::classify_handler_error(error.into(), delivery.attempt);
+        let classify = |error: ResourceError| simulation::classify_handler_error(error.into());
         let row = [&[u8::from(delivery.is_forced)], delivery.id.as_bytes()].concat();
         tx.put(APPLIED, number.to_be_bytes(), row)
             .await
             .map_err(classify)?;
-        let failure = || Err(SendError::rejected(format!("{INJECTED_FAILURE}{}", delivery.id)));
+        let reason = format!("{INJECTED_FAILURE}{}", delivery.id);
+        let failure = || Err(SendError::rejected(&reason));
         match behavior {
             HandlerBehavior::Locks(account) => {
                 let locked = tx.get_u64_for_update(ACCOUNTS, account.to_be_bytes()).await;
                 locked.map(drop).map_err(classify)
             }
             HandlerBehavior::Fails(count) if seen.handler_count <= count => failure(),
+            HandlerBehavior::Poison if !seen.is_fixed && seen.handler_count > MAX_PLAIN_FAILURES => {
+                Err(SendError::timed_out(&reason))
+            }
             HandlerBehavior::Poison if !seen.is_fixed => failure(),
             HandlerBehavior::Hangs if seen.handler_count == 1 => {
                 process.clock.sleep(HANDLER_TIMEOUT_US).await;
                 self.count("handler timed out");
-                failure()
+                Err(SendError::timed_out(&reason))
             }
             _ => Ok(()),
         }

@@ -1,5 +1,8 @@
 //! The relay's rules. The simulator tests it with real tables, a second relay, crashes and failovers.
 
+mod attempts;
+mod completions;
+
 use super::*;
 use SendErrorKind::{Interrupted, Permanent, Rejected, Unavailable};
 use alloc::string::ToString;

@@ -1,0 +1,76 @@
+//! Writes messages in the application's transaction.
+
+use std::collections::BTreeSet;
+
+use synod_proto::environment::WallClock;
+use synod_proto::ids::{Gtid, MessageId};
+
+use super::{Message, OutboxStore, PublishError, on_published};
+use crate::resource::Connection;
+use crate::trace::{self, PendingSpan, spans};
+use crate::transaction::BranchTransaction;
+
+impl<S: OutboxStore> BranchTransaction<S> {
+    /// Like [`Outbox::publish`](super::Outbox::publish), on the outbox of this branch's database. Use it in a
+    /// [handler](crate::inbox::InboxBuilder::handle_in_transaction), which exists before its service's `Outbox`.
+    ///
+    /// # Errors
+    /// See [`PublishError`].
+    pub async fn publish(&mut self, message: Message) -> Result<MessageId, PublishError> {
+        let store = S::clone(self.database());
+        publish(&store, self, message).await
+    }
+}
+
+pub(crate) async fn publish<S: OutboxStore>(
+    store: &S,
+    tx: &mut Connection<S>,
+    mut message: Message,
+) -> Result<MessageId, PublishError> {
+    message.check()?;
+    let (id, topic) = (new_message_id(), message.topic.clone());
+    let is_scheduled = message.due.is_some();
+    let span = spans::publish(&topic, id);
+    trace::headers::write_to_message(&span, &mut message.headers);
+    PendingSpan::new(span).run(store.publish(tx, id, message)).await?;
+    if !is_scheduled {
+        on_published(&store.outbox_tables(), &topic);
+    }
+    Ok(id)
+}
+
+pub(super) async fn publish_many<S: OutboxStore>(
+    store: &S,
+    tx: &mut Connection<S>,
+    messages: impl IntoIterator<Item = Message>,
+) -> Result<Vec<MessageId>, PublishError> {
+    let (mut identified, mut spans, mut topics) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for mut message in messages {
+        message.check()?;
+        let id = new_message_id();
+        let span = spans::publish(&message.topic, id);
+        trace::headers::write_to_message(&span, &mut message.headers);
+        spans.push(PendingSpan::new(span));
+        if message.due.is_none() {
+            topics.insert(message.topic.clone());
+        }
+        identified.push((id, message));
+    }
+    let ids = Vec::from_iter(identified.iter().map(|(id, _)| *id));
+    if !ids.is_empty() {
+        let published = store.publish_many(tx, identified).await;
+        spans.iter_mut().for_each(|span| span.set_result(&published));
+        published?;
+    }
+    let tables = store.outbox_tables();
+    topics.iter().for_each(|topic| on_published(&tables, topic));
+    Ok(ids)
+}
+
+/// Returns a UUIDv7, like a gtid. It starts with the time, so an inbox inserts near the end of its index, however large
+/// that is.
+fn new_message_id() -> MessageId {
+    let mut random = [0; 10];
+    crate::random::fill_random(&mut random);
+    MessageId(Gtid::new(WallClock::system().now(), random).to_bytes())
+}
