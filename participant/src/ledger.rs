@@ -16,6 +16,7 @@ use crate::gate::AddressDigest;
 const ADDRESSES: &str = "\0addresses";
 const LOST_FROM: &str = "\0lost from";
 const LOST_UP_TO: &str = "\0lost up to";
+const LOST_ON: &str = "\0lost on";
 const RELEASED_UP_TO: &str = "\0released up to";
 
 tokio::task_local! {
@@ -94,12 +95,13 @@ impl Ledger {
     pub async fn inspect(
         &self,
         inspection: Inspection,
+        now: UnixMillis,
         prepared: impl Future<Output = Result<Vec<InDoubtBranch>, ResourceError>>,
     ) -> Result<Option<FoundLoss>, ResourceError> {
         match inspection {
-            Inspection::Verify(Some(witness)) => self.verify(witness).await?,
+            Inspection::Verify(witness) => self.verify(witness, now).await?,
             Inspection::Release(span) => self.0.set_entries(&[(RELEASED_UP_TO, span.up_to.0)]).await?,
-            Inspection::Verify(None) | Inspection::Refresh => {}
+            Inspection::Refresh => {}
         }
         let Some(span) = self.loss_record().await?.unreleased() else {
             return Ok(None);
@@ -113,24 +115,33 @@ impl Ledger {
 
     /// The order of the reads matters. A store notes what it will prune before it does so, and another process records the loss
     /// before it adds a marker.
-    async fn verify(&self, witness: Witness) -> Result<(), ResourceError> {
-        if self.0.has_commit_marker(witness.branch).await? {
-            return Ok(());
+    async fn verify(&self, witness: Option<Witness>, now: UnixMillis) -> Result<(), ResourceError> {
+        let mut missing = None;
+        if let Some(witness) = witness
+            && !self.0.has_commit_marker(witness.branch).await?
+        {
+            missing = Some((witness, self.0.marker_times(witness.up_to).await?));
         }
-        let markers = self.0.marker_times(witness.up_to).await?;
-        let Some(LostSpan { from, up_to }) = self.loss_record().await?.assess(witness, markers) else {
+        let record = self.loss_record().await?;
+        // An entry has 63 bits.
+        let server = ServerId(self.server().0 & (u64::MAX >> 1));
+        let Some(LostSpan { from, up_to }) = record.update(server, now, missing) else {
             return Ok(());
         };
-        self.0
-            .set_entries(&[(LOST_FROM, from.0), (LOST_UP_TO, up_to.0)])
-            .await
+        let entries = [(LOST_FROM, from.0), (LOST_UP_TO, up_to.0), (LOST_ON, server.0)];
+        self.0.set_entries(&entries).await
     }
 
     async fn loss_record(&self) -> Result<LossRecord, ResourceError> {
-        let times = self.entries([LOST_FROM, LOST_UP_TO, RELEASED_UP_TO]).await?;
-        let [from, up_to, released_up_to] = times.map(UnixMillis);
-        let span = LostSpan { from, up_to };
-        Ok(LossRecord { span, released_up_to })
+        let [from, up_to, released_up_to, server] = self
+            .entries([LOST_FROM, LOST_UP_TO, RELEASED_UP_TO, LOST_ON])
+            .await?;
+        let [from, up_to, released_up_to] = [from, up_to, released_up_to].map(UnixMillis);
+        Ok(LossRecord {
+            span: LostSpan { from, up_to },
+            released_up_to,
+            server: ServerId(server),
+        })
     }
 
     async fn entries<const N: usize>(&self, names: [&str; N]) -> Result<[u64; N], ResourceError> {

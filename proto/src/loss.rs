@@ -28,7 +28,7 @@ pub struct Witness {
 pub struct LostSpan {
     /// The begin of the last transaction that the database is known to have; 0 if there is none.
     pub from: UnixMillis,
-    /// That of the missing [`Witness`].
+    /// That of the missing [`Witness`], or the time at which the server was replaced again.
     pub up_to: UnixMillis,
 }
 
@@ -78,6 +78,8 @@ pub enum LossCommand {
     Release(Vec<(ResourceId, LostSpan)>, AuditInfo),
     /// Records that a database has committed a branch of a transaction that was rolled back elsewhere.
     Contradict(BranchId, ResourceId),
+    /// Records a loss, so that it remains a hazard while the database has no process that reports it.
+    Report(ResourceId, LostSpan),
 }
 
 impl LossCommand {
@@ -85,7 +87,7 @@ impl LossCommand {
     pub const fn audit_info(&self) -> Option<&AuditInfo> {
         match self {
             Self::Resolve(_, _, audit_info) | Self::Release(_, audit_info) => Some(audit_info),
-            Self::Witness(_) | Self::Contradict(..) => None,
+            Self::Witness(_) | Self::Contradict(..) | Self::Report(..) => None,
         }
     }
 
@@ -93,7 +95,7 @@ impl LossCommand {
         let database_count = match self {
             Self::Witness(witnesses) => witnesses.len(),
             Self::Release(losses, _) => losses.len(),
-            Self::Resolve(..) | Self::Contradict(..) => 0,
+            Self::Resolve(..) | Self::Contradict(..) | Self::Report(..) => 0,
         };
         database_count <= MAX_LOSS_DATABASES && self.audit_info().is_none_or(AuditInfo::is_within_limits)
     }

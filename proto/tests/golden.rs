@@ -245,7 +245,7 @@ fn commands() -> BTreeMap<&'static str, Command> {
     others.into_iter().chain(locks).chain(loss_commands()).collect()
 }
 
-fn loss_commands() -> [(&'static str, Command); 4] {
+fn loss_commands() -> [(&'static str, Command); 5] {
     let (resource, branch) = (ResourceId([0x22; 16]), gtid().branch(CallId(1), ExecutionId(2)));
     let (from, up_to) = (UnixMillis(1_000), UnixMillis(2_000));
     let by = || AuditInfo::new("ann", "compared");
@@ -263,6 +263,10 @@ fn loss_commands() -> [(&'static str, Command); 4] {
             LossCommand::Release(vec![(resource, LostSpan { from, up_to })], by()),
         ),
         ("contradict", LossCommand::Contradict(branch, resource)),
+        (
+            "report loss",
+            LossCommand::Report(resource, LostSpan { from, up_to }),
+        ),
     ];
     commands.map(|(name, command)| (name, Command::Loss(command)))
 }

@@ -17,7 +17,7 @@ pub struct ServerId(pub u64);
 /// What the driver must do to inspect a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Inspection {
-    /// Look for the witness's marker, and [assess](LossRecord::assess) the result.
+    /// Look for the witness's marker, and [update](LossRecord::update) the record.
     Verify(Option<Witness>),
     /// Read the recorded loss again.
     Refresh,
@@ -49,6 +49,8 @@ pub struct LossRecord {
     pub span: LostSpan,
     /// The end of the last loss that an operator has accepted.
     pub released_up_to: UnixMillis,
+    /// The server on which the last loss was recorded.
+    pub server: ServerId,
 }
 
 impl LossRecord {
@@ -58,9 +60,30 @@ impl LossRecord {
         (self.span.up_to > self.released_up_to).then_some(self.span)
     }
 
-    /// Returns the new loss that a missing witness proves, if any.
+    /// Returns the loss to record for a server that is being inspected. `missing` is set if it lacks the witness.
+    ///
+    /// A database gets no new witness until its loss is released. Until then, nothing shows whether a further server has all the
+    /// commits of its predecessor, so the loss is extended to the present.
     #[must_use]
-    pub fn assess(self, missing: Witness, markers: MarkerTimes) -> Option<LostSpan> {
+    pub fn update(
+        self,
+        server: ServerId,
+        now: UnixMillis,
+        missing: Option<(Witness, MarkerTimes)>,
+    ) -> Option<LostSpan> {
+        let found = missing.and_then(|(witness, markers)| self.assess(witness, markers));
+        let Some(earlier) = self.unreleased().filter(|_| self.server != server) else {
+            return found;
+        };
+        let LostSpan { from, up_to } = found.unwrap_or(earlier);
+        Some(LostSpan {
+            from,
+            up_to: up_to.max(now),
+        })
+    }
+
+    /// Returns the new loss that a missing witness proves, if any.
+    fn assess(self, missing: Witness, markers: MarkerTimes) -> Option<LostSpan> {
         let began_at = missing.branch.gtid.began_at();
         // The witness is old if the coordinator was restored. A server prunes long after a commit, so this one has had it.
         let may_be_pruned = began_at <= markers.pruned_up_to;
@@ -145,10 +168,25 @@ mod tests {
         let record = |up_to, released_up_to| LossRecord {
             span: span(50, up_to),
             released_up_to: UnixMillis(released_up_to),
+            server: ServerId(1),
         };
         assert_eq!(assess(record(510, 0), 0, 300), None);
         assert_eq!(assess(record(510, 510), 0, 300), None);
         assert_eq!(assess(record(200, 0), 0, 300), Some(span(50, 510)));
         assert_eq!(assess(record(200, 200), 0, 300), Some(span(300, 510)));
+    }
+
+    #[test]
+    fn t34_another_server_extends_a_loss_until_it_is_released() {
+        let mut record = LossRecord {
+            span: span(50, 510),
+            released_up_to: UnixMillis(0),
+            server: ServerId(1),
+        };
+        let now = UnixMillis(900);
+        assert_eq!(record.update(ServerId(1), now, None), None);
+        assert_eq!(record.update(ServerId(2), now, None), Some(span(50, 900)));
+        record.released_up_to = record.span.up_to;
+        assert_eq!(record.update(ServerId(2), now, None), None);
     }
 }

@@ -110,9 +110,10 @@ impl StoreCalls {
     }
 
     pub(super) fn inspect(&self, resource: ResourceId, server: ServerId, inspection: Inspection) {
+        let now = self.shared.clocks.now().wall;
         self.spawn(resource, move |store| async move {
             let found = match store.shared_ledger() {
-                Some(ledger) => on_server(Some(server), ledger.inspect(inspection, store.list())).await,
+                Some(ledger) => on_server(Some(server), ledger.inspect(inspection, now, store.list())).await,
                 None => Ok(None),
             };
             Some(SessionInput::Inspected {

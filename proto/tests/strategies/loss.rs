@@ -30,6 +30,7 @@ pub(super) fn command() -> impl Strategy<Value = LossCommand> {
         (vec((resource(), span()), 0..3), audit_info())
             .prop_map(|(losses, by)| LossCommand::Release(losses, by)),
         (branch(), resource()).prop_map(|(branch, resource)| LossCommand::Contradict(branch, resource)),
+        (resource(), span()).prop_map(|(resource, span)| LossCommand::Report(resource, span)),
     ]
 }
 

@@ -140,6 +140,9 @@ fn loss(command: &LossCommand) -> Value {
             let loss = |(resource, span): &(ResourceId, LostSpan)| json!({ "resource": resource.to_string(), "from_unix_ms": span.from, "up_to_unix_ms": span.up_to });
             json!({ "kind": "release_losses", "losses": Vec::from_iter(losses.iter().map(loss)) })
         }
+        LossCommand::Report(resource, span) => {
+            json!({ "kind": "report_loss", "resource": resource.to_string(), "from_unix_ms": span.from, "up_to_unix_ms": span.up_to })
+        }
         LossCommand::Contradict(branch, resource) => {
             json!({ "kind": "contradict", "branch": branch.to_string(), "resource": resource.to_string() })
         }

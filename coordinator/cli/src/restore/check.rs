@@ -21,7 +21,7 @@ pub(super) fn run(client_args: &ClientArgs) -> Result<ExitKind, CliError> {
     Ok(ExitKind::Success)
 }
 
-fn render_losses(losses: &[LossRow]) -> String {
+pub(super) fn render_losses(losses: &[LossRow]) -> String {
     if losses.is_empty() {
         return String::new();
     }
@@ -123,7 +123,7 @@ fn advice(report: &RestoreReport) -> Vec<String> {
     advise(
         would_abort(RecordedOutcome::Expired),
         "the other databases may have pruned the markers of an expired transaction, so only their data shows whether it \
-         committed",
+         committed, unless `synod txn get GTID` finds it in the history",
     );
     advise(
         would_abort(RecordedOutcome::Lost),

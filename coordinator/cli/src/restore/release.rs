@@ -1,5 +1,6 @@
 //! `synod restore release`: settles what waits, and ends the restore.
 
+use super::check::render_losses;
 use super::report::{ReleaseAction, RestoreReport, lost_range};
 use crate::client::{self, Endpoints, OperatorArgs};
 use crate::exit::{CliError, ExitKind};
@@ -13,7 +14,7 @@ use synod_proto::v1::resolve_request::Action;
 /// Each abort is recorded by itself, so that a database which returns with that transaction's marker raises a hazard (T35).
 pub(super) fn run(operator: &OperatorArgs, yes: bool) -> Result<ExitKind, CliError> {
     let author = operator.author()?;
-    let (committed_count, aborted_count) = client::block_on(async {
+    let (losses, committed_count, aborted_count) = client::block_on(async {
         let report = RestoreReport::fetch(&operator.client.endpoints).await?;
         if !yes {
             check_is_safe(&report)?;
@@ -35,11 +36,12 @@ pub(super) fn run(operator: &OperatorArgs, yes: bool) -> Result<ExitKind, CliErr
             client.admin.end_restore(request.clone()).await
         })
         .await?;
-        Ok((committed_count, aborted_count))
+        Ok((report.losses, committed_count, aborted_count))
     })?;
-    let text = format!(
-        "the restore is finished; {committed_count} transactions were committed, and {aborted_count} aborted\n"
-    );
+    let text = render_losses(&losses)
+        + &format!(
+            "the restore is finished; {committed_count} transactions were committed, and {aborted_count} aborted\n"
+        );
     let counts = json!({ "committed_count": committed_count, "aborted_count": aborted_count });
     operator.client.show(&counts, &text)
 }

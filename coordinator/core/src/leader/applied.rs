@@ -212,6 +212,7 @@ impl LeaderState {
         self.inquiries.unresolved.begin(cx.now.wall);
         self.history.begin(cx.now.wall);
         self.restore_recovery = RestoreRecovery::new(cx.now.monotonic);
+        self.losses.resume(cx.machine);
         self.start_backlog(cx);
         self.begin_leases(cx);
         self.raise_version(cx);

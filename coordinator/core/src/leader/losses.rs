@@ -4,7 +4,8 @@
 //! database's work, and an expired transaction may have committed elsewhere. So the branch commits only once a database shows a
 //! commit marker of its transaction, and rolls back only after a recorded abort. An operator resolves the rest.
 //!
-//! The database itself stores its loss, and its processes keep reporting it, so a new leader needs no state from the log.
+//! The database itself stores its loss, and its processes keep reporting it with the held branches. The log has only the span, so
+//! that a new leader shows the hazard while those processes are down.
 
 use super::queue::CommandOrigin;
 use super::requests::{Requester, invalid};
@@ -52,6 +53,16 @@ struct HeldTransaction {
 impl Losses {
     pub(super) fn is_empty(&self) -> bool {
         self.databases.is_empty()
+    }
+
+    /// Adopts the losses that previous leaders have recorded.
+    pub(super) fn resume(&mut self, machine: &StateMachine) {
+        for (&resource, &span) in machine.losses().reported() {
+            let sessions = BTreeSet::new();
+            self.databases
+                .entry(resource)
+                .or_insert(HeldDatabase { span, sessions });
+        }
     }
 
     pub(super) fn resources(&self) -> impl Iterator<Item = ResourceId> {
@@ -222,6 +233,10 @@ impl LeaderState {
         if previous.is_none() && !is_released {
             let database = machine.databases().get(resource);
             cx.effects.notice(Notice::Loss(DatabaseLoss { database, span }));
+        }
+        if machine.losses().accepts_report(resource, span) {
+            // If the log cannot take the command, the next report repeats it.
+            _ = self.push_internal(cx, &Command::Loss(LossCommand::Report(resource, span)));
         }
         let mut sessions = previous.map(|previous| previous.sessions).unwrap_or_default();
         sessions.insert(session);

@@ -125,8 +125,9 @@ impl AuditRecord {
                 Outcome::Aborted => format!("rolled back the held branches of {gtid}"),
             },
             Command::Loss(LossCommand::Release(losses, _)) => {
-                let ids: Vec<String> = losses.iter().map(|(resource, _)| resource.to_string()).collect();
-                format!("accepted the lost commits of database {}", ids.join(", "))
+                let describe = |(resource, span): &(_, _)| format!("database {resource} from {span}");
+                let losses: Vec<String> = losses.iter().map(describe).collect();
+                format!("accepted the lost commits of {}", losses.join(", and "))
             }
             Command::EndRestore(_) => "ended the restore".to_string(),
             Command::ConfirmClocks(time, _) => format!("confirmed the clocks at Unix time {} ms", time.0),

@@ -24,6 +24,8 @@ pub struct LossState {
     resolutions: BTreeMap<Gtid, Resolution>,
     /// Branches that have committed although their transaction was rolled back, until an operator settles them.
     contradictions: BTreeMap<BranchId, Contradiction>,
+    /// The losses that no operator has accepted yet.
+    reported: BTreeMap<ResourceId, LostSpan>,
 }
 
 /// An operator's decision about a transaction whose fate the log could not determine.
@@ -44,7 +46,16 @@ impl LossState {
         match command {
             LossCommand::Witness(witnesses) => self.witnesses.extend(witnesses),
             LossCommand::Resolve(gtid, outcome, _) => self.resolve(gtid, outcome, recorded_at),
-            LossCommand::Release(losses, _) => self.released.extend(losses),
+            LossCommand::Release(losses, _) => {
+                for (resource, span) in losses {
+                    self.released.insert(resource, span);
+                    self.reported
+                        .retain(|other, reported| *other != resource || reported.up_to > span.up_to);
+                }
+            }
+            LossCommand::Report(resource, span) if self.accepts_report(resource, span) => {
+                self.reported.insert(resource, span);
+            }
             LossCommand::Contradict(branch, resource) if self.accepts_contradiction(branch) => {
                 let contradiction = Contradiction {
                     resource,
@@ -52,7 +63,7 @@ impl LossState {
                 };
                 self.contradictions.insert(branch, contradiction);
             }
-            LossCommand::Contradict(..) => {}
+            LossCommand::Contradict(..) | LossCommand::Report(..) => {}
         }
     }
 
@@ -82,6 +93,19 @@ impl LossState {
 
     pub(crate) fn is_released(&self, resource: ResourceId, span: LostSpan) -> bool {
         self.released.get(&resource) == Some(&span)
+    }
+
+    /// Returns whether a report of this loss would be recorded.
+    pub(crate) fn accepts_report(&self, resource: ResourceId, span: LostSpan) -> bool {
+        let is_new = self
+            .reported
+            .get(&resource)
+            .is_none_or(|known| known.up_to < span.up_to);
+        is_new && !self.is_released(resource, span)
+    }
+
+    pub(crate) fn reported(&self) -> &BTreeMap<ResourceId, LostSpan> {
+        &self.reported
     }
 
     #[must_use]
@@ -141,13 +165,19 @@ mod tests {
         );
         state.resolve(branch.gtid, Outcome::Aborted, UnixMillis(7));
         state.apply(LossCommand::Contradict(branch, RESOURCE), UnixMillis(8));
+        let later = LostSpan {
+            from: UnixMillis(9),
+            up_to: UnixMillis(10),
+        };
+        state.apply(LossCommand::Report(RESOURCE, later), UnixMillis(11));
         let with_length = |id: [u8; 16]| [&[16][..], &id].concat();
         let (resource, gtid) = (with_length(RESOURCE.0), with_length(branch.gtid.to_bytes()));
-        let maps: [Vec<u8>; 4] = [
+        let maps: [Vec<u8>; 5] = [
             [&[1][..], &resource, &gtid, &[3, 4, 6]].concat(),
             [&[1][..], &resource, &[5, 6]].concat(),
             [&[1][..], &gtid, &[1, 7]].concat(),
             [&[1][..], &gtid, &[3, 4], &resource, &[8]].concat(),
+            [&[1][..], &resource, &[9, 10]].concat(),
         ];
         assert_eq!(codec::decode(&maps.concat()), Ok(state));
     }

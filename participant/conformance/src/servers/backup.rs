@@ -25,6 +25,7 @@ impl PrivateServer {
     /// Returns an error if there is no backup, or the server fails to start.
     pub fn restore(&self, restore_point: Option<&str>) -> io::Result<()> {
         self.kill()?;
+        run(self.environment.command("rm").args(["-rf", "replaced"]))?;
         run(self.environment.command("mv").args(["data", "replaced"]))?;
         run(self.environment.command("mv").args(["backup", "data"]))?;
         let Some(restore_point) = restore_point else {

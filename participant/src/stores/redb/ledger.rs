@@ -1,7 +1,5 @@
 //! The [ledger](crate::ledger) of a redb file.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use bytes::Bytes;
 use synod_participant_core::loss::{MarkerTimes, ServerId};
 use synod_proto::ids::{BranchId, Gtid, UnixMillis};
@@ -12,8 +10,7 @@ use crate::resource::{ResourceError, ResourceManager as _};
 
 /// Returns the id for a file that is being opened. While it is open, nothing can replace its contents.
 pub(super) fn new_server_id() -> ServerId {
-    static OPENED_COUNT: AtomicU64 = AtomicU64::new(0);
-    ServerId(OPENED_COUNT.fetch_add(1, Ordering::Relaxed))
+    ServerId(crate::random::random_u64())
 }
 
 #[tonic::async_trait]

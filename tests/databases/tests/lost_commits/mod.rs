@@ -188,6 +188,55 @@ async fn t34_only_a_failover_to_a_lagging_standby_is_a_loss() {
     await_hazards(&cluster, 0).await;
 }
 
+/// The second restore returns to a time at which `stock` has prepared a transaction that `orders` has not. No operator has released
+/// the first loss, which also outlasts the services and the leader.
+#[tokio::test(flavor = "multi_thread")]
+async fn t34_second_restore_before_a_release_is_held_too() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start("twice", directory.path()).await;
+    let server = PrivateServer::postgres().unwrap();
+    let urls = ["orders", "stock"].map(|name| server.create_database(name).unwrap());
+    let orders = Service::start(&cluster, PostgresDatabase::open(&urls[0]).await.unwrap()).await;
+    let stock = Service::start(&cluster, PostgresDatabase::open(&urls[1]).await.unwrap()).await;
+    let mark = |name: &str| {
+        _ = server
+            .sql(&format!("SELECT pg_create_restore_point('{name}')"), None)
+            .unwrap()
+    };
+    server.back_up().unwrap();
+    mark("first");
+    orders.commit_with(&stock).await;
+    server.restore(Some("first")).unwrap();
+    await_report(&cluster, 2, 0).await;
+    orders.commit_with(&stock).await;
+
+    let restarted_at = WallClock::system().now().0;
+    server.back_up().unwrap();
+    eventually("the backup's restart has extended both losses", async || {
+        let report = await_report(&cluster, 2, 0).await;
+        let mut losses = report["losses"].as_array()?.iter();
+        losses
+            .all(|loss| loss["up_to_unix_ms"].as_u64() > Some(restarted_at))
+            .then_some(())
+    })
+    .await;
+    let txn = orders.begin();
+    let gtid = txn.gtid();
+    stock.prepare(&txn).await.unwrap();
+    mark("second");
+    orders.write(&txn).await.unwrap();
+    txn.commit().await.unwrap().completed(DEADLINE).await.unwrap();
+    server.restore(Some("second")).unwrap();
+    let report = await_report(&cluster, 2, 1).await;
+    assert_eq!(report["transactions"][0]["gtid"], gtid.to_string());
+    assert_eq!(stock.state(gtid).await, "prepared");
+
+    orders.participant.shutdown().await;
+    stock.participant.shutdown().await;
+    cluster.kill(cluster.leader().await).await;
+    await_hazards(&cluster, 2).await;
+}
+
 /// The copy stands for a restored file, and for a clone that someone has started against the original's coordinator.
 #[tokio::test(flavor = "multi_thread")]
 async fn t34_outdated_file_is_held_and_does_not_stop_its_original() {
@@ -228,8 +277,10 @@ async fn t34_outdated_file_is_held_and_does_not_stop_its_original() {
     stock.prepare(&txn).await.unwrap();
     txn.commit().await.unwrap().completed(DEADLINE).await.unwrap();
     let ledger = synod::resource::ResourceManager::ledger(&*stock.database).unwrap();
-    let loss = ledger.inspect(synod_participant_core::loss::Inspection::Refresh, async {
-        Ok(Vec::new())
-    });
+    let loss = ledger.inspect(
+        synod_participant_core::loss::Inspection::Refresh,
+        WallClock::system().now(),
+        async { Ok(Vec::new()) },
+    );
     assert_eq!(loss.await.unwrap(), None);
 }

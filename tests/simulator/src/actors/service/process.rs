@@ -390,7 +390,9 @@ async fn inspect(state: Rc<ProcessState>, resource: ResourceId, server: ServerId
     let store = state.own_store();
     let ledger = store.redb.ledger().expect("redb is a built-in store");
     state.disk_latency().await;
-    let found = ledger.inspect(inspection, store.in_doubt()).await;
+    let found = ledger
+        .inspect(inspection, state.clock.wall(), store.in_doubt())
+        .await;
     state.input(SessionInput::Inspected {
         resource,
         server,

@@ -166,7 +166,11 @@ impl Service {
                 resource,
                 server,
                 inspection,
-                found: Ok(run(self.redb.ledger()?.inspect(inspection, self.redb.in_doubt()))),
+                found: Ok(run(self.redb.ledger()?.inspect(
+                    inspection,
+                    true_wall(world.now()),
+                    self.redb.in_doubt(),
+                ))),
             }),
             SessionEffect::Finish { branch, outcome, .. } => {
                 // The checkers' model keeps the history in which nothing was lost.
