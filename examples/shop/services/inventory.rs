@@ -42,9 +42,10 @@ pub(crate) async fn main() -> Result<(), BoxError> {
 
     let routes = Router::new()
         .route("/reservations", post(reserve))
+        .route("/returns", post(put_back))
         .route("/stock/{sku}", get(show))
         .route("/metrics", get(metrics).with_state(Arc::new(registry)))
-        .layer(participant.axum_layer().joining(&["POST /reservations"]));
+        .layer(participant.axum_layer().joining(&["POST /reservations", "POST /returns"]));
     let mut sigterm = signal(SignalKind::terminate())?;
     let listener = tokio::net::TcpListener::bind(env("LISTEN")?).await?;
     let server = axum::serve(listener, routes.with_state(db));
@@ -64,6 +65,14 @@ async fn reserve(State(db): State<Db>, txn: IncomingCall, Json(item): Json<Reser
     }
     tx.end();
     tracing::info!(sku, quantity, gtid = %txn.gtid(), "reserved stock");
+    Ok(())
+}
+
+async fn put_back(State(db): State<Db>, txn: IncomingCall, Json(item): Json<Reservation>) -> Result<(), AppError> {
+    let mut tx = txn.begin(&db).await?;
+    let update = sqlx::query("UPDATE stock SET available = available + ? WHERE sku = ?");
+    update.bind(item.quantity).bind(item.sku).execute(&mut *tx).await?;
+    tx.end();
     Ok(())
 }
 

@@ -1,5 +1,5 @@
 //! The shop's public API, on PostgreSQL. Placing an order is one transaction: it inserts the order, authorizes the
-//! payment, reserves the stock and publishes an event.
+//! payment, reserves the stock and publishes an event. An unpaid order expires in a second transaction.
 //! Environment: `LISTEN`, `DATABASE_URL`, `SYNOD_ENDPOINTS`, `INVENTORY_URL`, `PAYMENTS_URL`, `SHIPPING_URL`.
 
 use axum::{Json, Router, extract::Path, extract::State, http::StatusCode, response::Result, routing};
@@ -8,15 +8,20 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
 use synod::cloudevents::HttpSink;
+use synod::inbox::{Delivery, Inbox};
 use synod::outbox::{Consumer, Message, Outbox, SendError};
 use synod::steps::{Step, StepContext, Steps};
-use synod::{Attached, BoxError, Participant, TransactionOptions, stores::postgres::PostgresDatabase};
+use synod::{Attached, BoxError, Participant, Transaction, TransactionOptions, stores::postgres::PostgresDatabase};
 use tokio::signal::unix::{SignalKind, signal};
 
 const SCHEMA: &str = "SELECT pg_advisory_xact_lock(1); -- Another instance may be starting too.
 CREATE TABLE IF NOT EXISTS products (sku TEXT PRIMARY KEY, cents INT8 NOT NULL);
-CREATE TABLE IF NOT EXISTS orders (id TEXT PRIMARY KEY, sku TEXT NOT NULL, quantity INT NOT NULL, cents INT8 NOT NULL);
+CREATE TABLE IF NOT EXISTS orders (id TEXT PRIMARY KEY, sku TEXT NOT NULL, quantity INT NOT NULL, cents INT8 NOT NULL,
+    status TEXT NOT NULL DEFAULT 'unpaid');
 INSERT INTO products VALUES ('bolt', 450), ('nut', 120) ON CONFLICT DO NOTHING";
+
+/// How long an unpaid order holds its stock. It is short, so that you can watch it expire.
+const TIME_TO_PAY: Duration = Duration::from_secs(5);
 
 struct App {
     synod: Participant,
@@ -32,10 +37,10 @@ struct NewOrder {
     id: String, // Chosen by the client, which repeats the request after a 5xx status or a lost response.
     sku: String,
     quantity: i32,
-    card: String, // A token, never a card number: operators can read it in the stored step.
+    card: Option<String>, // A token, never a card number: operators can read it in the stored step.
 }
 
-#[derive(Serialize)]
+#[derive(Deserialize, Serialize)]
 struct Order {
     id: String,
     sku: String,
@@ -55,8 +60,12 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     sqlx::raw_sql(SCHEMA).execute(db.pool()).await?;
     let steps = Steps::builder(&db, "orders").step(Payment(http.clone(), env("PAYMENTS_URL")?)).open().await?;
     let events = HttpSink::with_client(env("SHIPPING_URL")? + "/events", reqwest::Client::builder().no_proxy())?;
-    let shipping = Consumer::new("shipping", events);
-    let outbox = Outbox::builder(&db).consumer(shipping.topic("orders.placed")).open().await?;
+    let shipping = Consumer::new("shipping", events).topic("orders.placed");
+    let expiry = Expiry { db: db.clone(), http: http.clone(), inventory_url: env("INVENTORY_URL")? };
+    let expire = async move |message, txn: Arc<Transaction>| expiry.expire(&message, &txn).await;
+    let inbox = Inbox::builder(&db, "expiry").handle_in_transaction("orders.unpaid", expire).open().await?;
+    let expiring = Consumer::new("expiry", inbox).topic("orders.unpaid");
+    let outbox = Outbox::builder(&db).consumer(shipping).consumer(expiring).open().await?;
     let mut registry = Registry::default();
     registry.register_collector(synod.metrics());
     registry.register_collector(synod::metrics::MessageMetrics::of(&db));
@@ -85,26 +94,61 @@ async fn place(State(app): State<Arc<App>>, Json(new): Json<NewOrder>) -> Result
         let mut tx = txn.begin(&app.db).await?; // The insert waits for the outcome of another request for this id.
         let sql = "INSERT INTO orders SELECT $1, $2, $3, $3*cents FROM products WHERE sku = $2 ON CONFLICT DO NOTHING";
         let inserted = sqlx::query(sql).bind(id).bind(sku).bind(quantity).execute(&mut *tx).await?;
+        let pay = sqlx::query("UPDATE orders SET status = 'paid' WHERE id = $1 AND status = 'unpaid'").bind(id);
+        let is_paying = card.is_some() && pay.execute(&mut *tx).await?.rows_affected() == 1;
+        let is_new = inserted.rows_affected() == 1;
         let order = find(&mut *tx, id).await?.ok_or(Rejection(StatusCode::BAD_REQUEST, "unknown sku"))?;
         if (&order.sku, &order.quantity) != (sku, quantity) {
             return Err(Rejection(StatusCode::CONFLICT, "another order has this id").into());
-        } else if inserted.rows_affected() == 0 {
-            tx.end();
-            return Ok((StatusCode::OK, Json(order)));
         }
-        app.outbox.publish(&mut tx, Message::json("orders.placed", &order)?).await?;
+        let mut status = StatusCode::OK;
+        if is_paying {
+            app.outbox.publish(&mut tx, Message::json("orders.placed", &order)?).await?;
+            status = StatusCode::CREATED;
+        } else if is_new {
+            app.outbox.publish(&mut tx, Message::json("orders.unpaid", &order)?.delay(TIME_TO_PAY)).await?;
+            status = StatusCode::ACCEPTED;
+        }
         tx.end(); // The payment comes next, so that the stock is not locked while the provider responds.
-        app.steps.run::<Payment>(&txn, &json!({ "reference": id, "card": card, "cents": order.cents })).await?;
-        let request = app.http.post(format!("{}/reservations", app.inventory_url));
-        let response = txn.send(request.json(&json!({ "sku": sku, "quantity": quantity }))).await?;
-        if response.headers().get("error-code").is_some_and(|code| code == "out-of-stock") {
-            return Err(Rejection(StatusCode::UNPROCESSABLE_ENTITY, "out of stock").into());
+        if is_paying {
+            app.steps.run::<Payment>(&txn, &json!({ "reference": id, "card": card, "cents": order.cents })).await?;
         }
-        Ok(response.error_for_status().map(|_| (StatusCode::CREATED, Json(order)))?)
+        if is_new {
+            let response = txn.send(app.http.post(format!("{}/reservations", app.inventory_url)).json(&order)).await?;
+            if response.headers().get("error-code").is_some_and(|code| code == "out-of-stock") {
+                return Err(Rejection(StatusCode::UNPROCESSABLE_ENTITY, "out of stock").into());
+            }
+            response.error_for_status()?;
+        }
+        Ok((status, Json(order)))
     });
     let (response, committed) = placing.await.map_err(|error| failure(&error))?;
     tracing::info!(status = %response.0, gtid = %committed.gtid(), "placed an order");
     Ok(response)
+}
+
+#[derive(Clone)]
+struct Expiry {
+    db: Attached<PostgresDatabase>,
+    http: reqwest::Client,
+    inventory_url: String,
+}
+
+impl Expiry {
+    /// The order expires, its stock returns and the message is recorded, all in one transaction.
+    async fn expire(&self, message: &Delivery, txn: &Transaction) -> Result<(), BoxError> {
+        let order: Order = serde_json::from_slice(&message.body)?;
+        txn.label("order", &order.id);
+        let mut tx = txn.begin(&self.db).await?;
+        let expire = sqlx::query("UPDATE orders SET status = 'expired' WHERE id = $1 AND status = 'unpaid'");
+        let expired = expire.bind(&order.id).execute(&mut *tx).await?;
+        tx.end();
+        if expired.rows_affected() == 1 {
+            let request = self.http.post(format!("{}/returns", self.inventory_url));
+            txn.send(request.json(&order)).await?.error_for_status()?;
+        }
+        Ok(())
+    }
 }
 
 async fn show(State(app): State<Arc<App>>, Path(id): Path<String>) -> Result<Json<Order>> {
@@ -119,8 +163,12 @@ async fn metrics(State(registry): State<Arc<Registry>>) -> Result<impl axum::res
 }
 
 async fn find(db: impl sqlx::PgExecutor<'_>, id: &str) -> Result<Option<Order>, BoxError> {
-    let select = sqlx::query_as("SELECT id, sku, quantity, cents FROM orders WHERE id = $1").bind(id);
-    Ok(select.fetch_optional(db).await?.map(|(id, sku, quantity, cents)| Order { id, sku, quantity, cents }))
+    let select = sqlx::query_as("SELECT id, sku, quantity, cents, status = 'expired' FROM orders WHERE id = $1");
+    match select.bind(id).fetch_optional(db).await? {
+        Some((id, sku, quantity, cents, false)) => Ok(Some(Order { id, sku, quantity, cents })),
+        Some((.., true)) => Err(Rejection(StatusCode::GONE, "the order has expired").into()),
+        None => Ok(None),
+    }
 }
 
 /// The provider at this URL cannot prepare, so the payment is a step: an authorization, and then a capture or a void.

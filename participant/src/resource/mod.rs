@@ -384,6 +384,24 @@ impl CoordinatorLink {
     pub(crate) fn new(session: impl LinkedSession + 'static) -> Self {
         Self(Arc::new(session))
     }
+
+    /// Returns a link for tests that commit branches themselves. It reports every transaction as complete.
+    #[cfg(feature = "simulation")]
+    #[must_use]
+    pub fn always_complete() -> Self {
+        struct AlwaysComplete;
+
+        #[tonic::async_trait]
+        impl LinkedSession for AlwaysComplete {
+            fn report_delivered(&self, _messages: Vec<PublishedMessage>) {}
+
+            async fn query_completion(&self, _query: CompletionQuery) -> Option<Result<(), Incomplete>> {
+                Some(Ok(()))
+            }
+        }
+
+        Self::new(AlwaysComplete)
+    }
 }
 
 impl std::fmt::Debug for CoordinatorLink {

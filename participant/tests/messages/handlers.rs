@@ -270,12 +270,15 @@ async fn h9_handler_that_blocks_its_thread_fails_at_its_timeout() {
         });
     let inbox = inbox.open().await.unwrap();
     let send = |key| inbox.send(vec![delivery(key, "1")]);
-    let timed_out = Err(SendError::rejected("the handler timed out after 200ms"));
+    let timed_out = Err(SendError::timed_out("the handler timed out after 200ms"));
     assert_eq!(send("a").await, timed_out);
     // On a loaded machine, a handler can time out before it starts.
-    let is_unavailable = async || send("a").await.unwrap_err().kind == SendErrorKind::Unavailable;
+    let is_still_running = async || {
+        let error = send("a").await.unwrap_err();
+        error.is_timeout && error.reason.contains("still blocking its thread")
+    };
     eventually("the handler blocks", async || {
-        is_unavailable().await && is_blocked.load(Ordering::SeqCst)
+        is_still_running().await && is_blocked.load(Ordering::SeqCst)
     })
     .await;
     eventually("another key is applied", async || send("b").await.is_ok()).await;
@@ -284,42 +287,28 @@ async fn h9_handler_that_blocks_its_thread_fails_at_its_timeout() {
     assert_eq!([effects(&billing, "a"), effects(&billing, "b")], ["1", "1"]);
 }
 
-/// A handler's own transaction is local, so a row with the message's id makes the global one idempotent.
 #[tokio::test]
-async fn global_transaction_in_a_handler_takes_effect_once_despite_a_redelivery() {
+async fn t39_transactional_handler_takes_effect_once_despite_a_failure_and_a_duplicate() {
     let coordinator = synod::testing::Coordinator::start().await.unwrap();
     let participant = coordinator.participant().await.unwrap();
-    let (shop, warehouse) = (memory(), memory());
-    let shipments = participant.attach(shop.clone()).await.unwrap();
+    let warehouse = memory();
+    let shop = participant.attach(memory()).await.unwrap();
     let stock = participant.attach(warehouse.clone()).await.unwrap();
-    let is_first_attempt = Arc::new(AtomicBool::new(true));
-    let inbox = Inbox::builder(&shop, "shipping").handle(TOPIC, move |message, _tx| {
-        let (participant, shipments, stock) = (participant.clone(), shipments.clone(), stock.clone());
-        let fails = is_first_attempt.swap(false, Ordering::SeqCst);
-        async move {
-            let shipping = participant.transaction(async |txn| {
-                let mut tx = txn.begin(&shipments).await?;
-                let inserted = tx.insert("shipments", &message.id, "").await?;
-                tx.end();
-                if inserted == InsertResult::Inserted {
-                    let mut tx = txn.begin(&stock).await?;
-                    let shipped = tx.get_for_update("effects", "a").await?.unwrap_or_default();
-                    tx.put("effects", "a", [&shipped[..], &message.body].concat())
-                        .await?;
-                    tx.end();
-                }
-                Ok::<_, BoxError>(())
-            });
-            shipping.await?;
-            if fails {
-                Err("after the commit".into())
-            } else {
-                Ok(())
-            }
+    let inbox = Inbox::builder(&shop, "shipping").handle_in_transaction(TOPIC, async move |message, txn| {
+        let mut tx = txn.begin(&stock).await?;
+        let shipped = tx.get_for_update("effects", "a").await?.unwrap_or_default();
+        tx.put("effects", "a", [&shipped[..], &message.body].concat()).await?;
+        tx.end();
+        match (&message.body[..], message.attempt) {
+            (b"2", 1) => Err("after the write".into()),
+            _ => Ok(()),
         }
     });
-    let (sender, _relay) = Sender::start(consumer("shipping", inbox.open().await.unwrap())).await;
-    sender.publish("a", "1").await;
+    let inbox = inbox.open().await.unwrap();
+    for _ in 0..2 {
+        inbox.send(vec![delivery("a", "1")]).await.unwrap();
+    }
+    let (sender, _relay) = Sender::start(consumer("shipping", inbox)).await;
     sender.publish("a", "2").await;
     sender.wait_until_empty().await;
     wait_for_effects(&warehouse, "a", "12").await;

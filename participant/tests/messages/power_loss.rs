@@ -3,7 +3,7 @@
 use synod::inbox::store::{InboxStore, Retention};
 use synod::outbox::OutboxStore;
 use synod::outbox::{Admin, Consumer, Message, MessageFilter, SendErrorKind, Sink};
-use synod::resource::{FinishResult, ResourceManager};
+use synod::resource::{CoordinatorLink, FinishResult, ResourceManager};
 use synod::stores::redb::RedbDatabase;
 use synod::{BoxError, UnixMillis};
 use synod_conformance::{MemoryDisk, PowerLoss};
@@ -20,7 +20,9 @@ use crate::redb_support::{
 use crate::support::log_capture::LogCapture;
 
 fn open(disk: &MemoryDisk) -> RedbDatabase {
-    on_disk(disk, options()).unwrap()
+    let store = on_disk(disk, options()).unwrap();
+    store.set_coordinator_link(CoordinatorLink::always_complete());
+    store
 }
 
 fn fail_after(disk: &MemoryDisk, operation: u64) {

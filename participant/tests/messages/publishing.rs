@@ -1,7 +1,7 @@
 //! What `publish` stores, for whom, and which locks it takes.
 
 use synod::outbox::{Consumer, Delivery, Message, Outbox, OutboxError, PublishError};
-use synod::resource::{FinishResult, ResourceError, ResourceManager};
+use synod::resource::{CoordinatorLink, FinishResult, ResourceError, ResourceManager};
 use synod_snapshots::transcript;
 use tokio::time::sleep;
 
@@ -158,6 +158,7 @@ async fn h2_h3_in_doubt_branch_blocks_only_its_own_keys() {
     store.close().await.unwrap();
 
     let store = on_disk(&disk, options()).unwrap();
+    store.set_coordinator_link(CoordinatorLink::always_complete());
     let orders = Sender::open(&store, &[billing.consumer()]).await;
     let _relay = orders.relay();
     orders.publish_all(vec![message("c", 1), keyless("late")]).await;
@@ -206,6 +207,7 @@ async fn h6_branch_that_commits_after_an_unsubscription_keeps_its_message() {
         "{published:?}"
     );
 
+    store.set_coordinator_link(CoordinatorLink::always_complete());
     let _relay = Sender::open(&store, &billing).await.relay();
     orders.wait_until_empty().await;
     assert_eq!(sink.delivered("a"), "kept");

@@ -33,7 +33,7 @@ const SENDER: &str = "service/orders";
 const OPERATOR: &str = "operator/ada";
 
 /// Each RPC, the only client that may call it, and the response to that client's empty request.
-const MATRIX: [(&str, &str, Code); 12] = [
+const MATRIX: [(&str, &str, Code); 13] = [
     ("Inbox/Deliver", SENDER, Code::InvalidArgument),
     ("MessageAdmin/ListQueues", OPERATOR, Code::Ok),
     ("MessageAdmin/ListMessages", OPERATOR, Code::Ok),
@@ -41,6 +41,7 @@ const MATRIX: [(&str, &str, Code); 12] = [
     ("MessageAdmin/GetContent", OPERATOR, Code::InvalidArgument),
     ("MessageAdmin/Requeue", OPERATOR, Code::InvalidArgument),
     ("MessageAdmin/Discard", OPERATOR, Code::InvalidArgument),
+    ("MessageAdmin/DiscardDeadLetters", OPERATOR, Code::InvalidArgument),
     ("MessageAdmin/Cancel", OPERATOR, Code::InvalidArgument),
     ("MessageAdmin/Subscribe", OPERATOR, Code::InvalidArgument),
     ("MessageAdmin/Unsubscribe", OPERATOR, Code::InvalidArgument),

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use maud::{Markup, html};
 use synod_proto::database::Database;
 use synod_proto::environment::WallClock;
-use synod_proto::history::{Blocker, HistoryRecord, Label, LockWait};
+use synod_proto::history::{Blocker, HistoryRecord, Label, LockWait, MESSAGE_LABEL};
 use synod_proto::ids::{Gtid, UnixMillis};
 use synod_proto::limits::MAX_DEADLINE_MS;
 use synod_proto::session::{
@@ -213,6 +213,14 @@ pub(super) fn title(gtid: Gtid, labels: &[Label]) -> Markup {
         span.names { @for label in labels {
             span.name title=(label.to_string()) { span.muted { (label.key()) "=" } (label.value()) }
         } }
+    }
+}
+
+/// Renders a message's id as a link that searches for the transactions of its handlers (T39).
+pub(super) fn message_link(id: &str) -> Markup {
+    let search = query_value(&format!("{MESSAGE_LABEL}={id}"));
+    html! {
+        a title="Find the transactions that this message has started" href={ "/transactions?search=" (search) } { code { (id) } }
     }
 }
 

@@ -159,7 +159,7 @@ fn dead_letter_row(card_id: &str, message: &v1::StoredMessage, detail: &Markup) 
     Row {
         id: format!("{card_id}/{}", message.sequence),
         cells: [
-            html! { code { (message.id) } },
+            history::message_link(&message.id),
             html! { (message.consumer) },
             html! { (message.topic) },
             html! { (String::from_utf8_lossy(&message.key)) },

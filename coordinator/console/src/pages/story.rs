@@ -4,6 +4,7 @@ use maud::{Markup, Render, html};
 use synod_proto::history::HistoryRecord;
 use synod_proto::ids::Gtid;
 
+use super::history::message_link;
 use super::outboxes::message_detail;
 use crate::state::ConsoleState;
 use crate::story::{DeliveryState, MessageFlag, MessageStory, StepState, StepStory, Story, message_title};
@@ -128,7 +129,7 @@ async fn message_row(console: &ConsoleState, story: &MessageStory<'_>) -> Row<5>
         cells: [
             html! { strong { (message.topic) } },
             html! { (message.consumer) },
-            html! { code { (message.id.to_string()) } },
+            message_link(&message.id.to_string()),
             html! { @if let Some(at) = story.ended_at() { (time(at)) } },
             state_badge(story.flag(), story.state_name()),
         ],

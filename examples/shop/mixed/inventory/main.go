@@ -31,12 +31,14 @@ const schema = `CREATE TABLE IF NOT EXISTS stock (sku VARCHAR(64) COLLATE utf8mb
 
 type inventory struct{ db *sql.DB }
 
+type reservation struct {
+	SKU      string
+	Quantity uint32
+}
+
 // A 2xx status prepares the branch, and the row stays locked until the transaction's outcome arrives.
 func (inv inventory) reserve(w http.ResponseWriter, r *http.Request) {
-	var item struct {
-		SKU      string
-		Quantity uint32
-	}
+	var item reservation
 	if err := json.NewDecoder(r.Body).Decode(&item); err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 	} else if isReserved, err := inv.take(r.Context(), item.SKU, item.Quantity); err != nil {
@@ -60,6 +62,23 @@ func (inv inventory) take(ctx context.Context, sku string, quantity uint32) (boo
 	}
 	count, err := result.RowsAffected()
 	return count == 1, err
+}
+
+func (inv inventory) putBack(w http.ResponseWriter, r *http.Request) {
+	var item reservation
+	if err := json.NewDecoder(r.Body).Decode(&item); err != nil {
+		http.Error(w, err.Error(), http.StatusBadRequest)
+		return
+	}
+	db, err := synodsql.Enlist(r.Context(), inv.db)
+	if err == nil {
+		_, err = db.ExecContext(r.Context(), "UPDATE stock SET available = available + ? WHERE sku = ?", item.Quantity, item.SKU)
+	}
+	if err != nil {
+		synod.Fail(r.Context(), err)
+		return
+	}
+	w.WriteHeader(http.StatusOK)
 }
 
 func (inv inventory) show(w http.ResponseWriter, r *http.Request) {
@@ -96,10 +115,11 @@ func main() {
 	defer exportTraces()()
 	inv := inventory{db}
 	http.HandleFunc("POST /reservations", inv.reserve)
+	http.HandleFunc("POST /returns", inv.putBack)
 	http.HandleFunc("GET /stock/{sku}", inv.show)
 
 	client := synod.New(synod.Config{InjectTrace: injectTrace})
-	middleware := synodhttp.Middleware(client, synod.Routes{"POST /reservations": synod.Required})
+	middleware := synodhttp.Middleware(client, synod.Routes{"POST /reservations": synod.Required, "POST /returns": synod.Required})
 	server := &http.Server{Addr: os.Getenv("LISTEN"), Handler: traced(middleware(http.DefaultServeMux))}
 	go func() {
 		if err := server.ListenAndServe(); err != http.ErrServerClosed {

@@ -1,7 +1,8 @@
 //! Decides which failures count against a message, so that it never becomes a dead letter for another's failure (T37).
 //!
 //! **Outages.** A handler whose dependency is down often reports an ordinary error. So a rejection is free while another key is
-//! failing too, unless a message was delivered since this one last failed. A timeout always counts.
+//! failing too, unless a message was delivered since this one last failed. A message that has failed both before and after such a
+//! delivery is *suspect*, and suspects do not excuse each other. A timeout always counts.
 //!
 //! **Turns.** In a rollout, only the new version may understand a message. So the relay of a local sink offers its lease now and
 //! then while a message keeps failing, and postpones the message's last attempt until another instance could have taken over.
@@ -41,12 +42,15 @@ pub(super) struct FailureHistory {
     /// The last two messages that have failed since the last success, each with its time. They have different keys, because a
     /// message that is retried holds back its key.
     latest: Vec<(Sequence, Timestamp)>,
+    /// The last such message that is not suspect.
+    latest_unsuspected: Option<(Sequence, Timestamp)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct RememberedFailure {
     /// The [`FailureHistory::success_count`] at that time.
     success_count: u64,
+    is_suspect: bool,
     /// The failure has left the message one attempt, which another instance should make.
     needs_turn: bool,
 }
@@ -55,34 +59,44 @@ impl FailureHistory {
     pub(super) fn on_delivered(&mut self, first: Sequence) {
         self.success_count += 1;
         self.latest.clear();
+        self.latest_unsuspected = None;
         self.failed.remove(&first);
     }
 
     /// Returns whether a message's failure is probably that of a dependency. Failures before `since` are ignored.
     fn suggests_outage(&self, sequence: Sequence, since: Timestamp) -> bool {
-        let previous = self.failed.get(&sequence);
-        let has_other_succeeded = previous.is_some_and(|own| own.success_count < self.success_count);
-        let mut others = self.latest.iter().filter(|(other, _)| *other != sequence);
-        !has_other_succeeded && others.any(|(_, failed_at)| *failed_at >= since)
+        let is_evidence = |&(other, failed_at): &(Sequence, Timestamp)| other != sequence && failed_at >= since;
+        match self.failed.get(&sequence) {
+            Some(previous) if previous.success_count < self.success_count => false,
+            Some(previous) if previous.is_suspect => self.latest_unsuspected.iter().any(is_evidence),
+            _ => self.latest.iter().any(is_evidence),
+        }
     }
 
     fn on_retried(&mut self, now: Timestamp, sequence: Sequence, needs_turn: bool) {
+        let previous = self.failed.get(&sequence);
+        let is_suspect = previous.is_some_and(|own| own.is_suspect || own.success_count < self.success_count);
         self.forget(sequence);
         if self.failed.len() == MAX_REMEMBERED_COUNT {
             self.failed.pop_first();
         }
         let failure = RememberedFailure {
             success_count: self.success_count,
+            is_suspect,
             needs_turn,
         };
         self.failed.insert(sequence, failure);
         self.latest.insert(0, (sequence, now));
         self.latest.truncate(2);
+        if !is_suspect {
+            self.latest_unsuspected = Some((sequence, now));
+        }
     }
 
     fn forget(&mut self, sequence: Sequence) {
         self.failed.remove(&sequence);
         self.latest.retain(|(other, _)| *other != sequence);
+        self.latest_unsuspected.take_if(|(other, _)| *other == sequence);
     }
 
     fn take_need_for_turn(&mut self, sequence: Sequence) -> bool {

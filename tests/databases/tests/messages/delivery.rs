@@ -125,9 +125,16 @@ async fn h9_operators_requeue_discard_cancel_and_unsubscribe() {
     let service = Instance::start(&orders.url, billing_at(&address)).await;
     // The operator's process runs no relay.
     let admin = Admin::outbox(&orders.store);
-    for (key, bodies) in [("a", "poison 1"), ("b", "poison 2"), ("c", "3")] {
+    for (key, bodies) in [("a", "poison 1"), ("b", "poison 2")] {
         service.send(key, bodies).await;
     }
+    // Two failing keys look like an outage, until another key succeeds.
+    let have_failed = async || {
+        let rows = admin.list(&MessageFilter::default()).await.unwrap();
+        rows.iter().filter(|row| row.attempt_count > 0).count()
+    };
+    eventually_eq(have_failed, 2).await;
+    service.send("c", "3").await;
     wait_for_counts(&admin, 2, 0, 2).await;
     let letters = admin.list(&in_state(MessageState::Dead)).await.unwrap();
     assert_eq!(letters[0].reason, "not\0that");

@@ -6,7 +6,7 @@ use sqlx::{AssertSqlSafe, Connection as _};
 use synod::BoxError;
 use synod::inbox::{Delivery, Inbox};
 use synod::outbox::{Admin, Consumer, Message, Outbox};
-use synod::resource::ResourceManager as _;
+use synod::resource::{CoordinatorLink, ResourceManager as _};
 use synod_conformance::PrivateServer;
 use tokio::sync::Mutex;
 
@@ -40,6 +40,7 @@ impl Database {
     pub(super) async fn on(server: &PrivateServer) -> Self {
         let database = Self::unbound(server).await;
         database.store.identity(Some(CLUSTER_ID)).await.unwrap();
+        database.store.set_coordinator_link(CoordinatorLink::always_complete());
         database
     }
 
@@ -92,6 +93,7 @@ impl Database {
 impl Instance {
     pub(super) async fn start(url: &str, consumer: Consumer) -> Self {
         let store = Store::open(url).await.unwrap();
+        store.set_coordinator_link(CoordinatorLink::always_complete());
         let outbox = Outbox::builder(&store)
             .consumer(consumer)
             .open_without_relay()

@@ -183,7 +183,16 @@ struct Order {
     sku: &'static str,
     quantity: i32,
     cents: i64,
-    is_declined: bool,
+    payment: Payment,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Payment {
+    Immediate,
+    Declined,
+    /// The order is placed without a card, and paid in a second request.
+    Later,
+    Never,
 }
 
 impl Order {
@@ -195,7 +204,12 @@ impl Order {
             sku,
             quantity,
             cents: cents * i64::from(quantity),
-            is_declined: number.is_multiple_of(10),
+            payment: match number % 10 {
+                0 => Payment::Declined,
+                3 | 8 => Payment::Never,
+                5 => Payment::Later,
+                _ => Payment::Immediate,
+            },
         }
     }
 }
@@ -257,13 +271,21 @@ impl Clients {
     }
 }
 
-/// Repeats the request until its status is final, and returns that.
+/// Returns the final status of the order's last request.
 async fn place(http: &reqwest::Client, url: &str, order: &Order) -> u16 {
-    let card = if order.is_declined {
-        "tok_declined"
-    } else {
-        "tok_visa"
+    if order.payment == Payment::Later {
+        request(http, url, order, None).await;
+    }
+    let card = match order.payment {
+        Payment::Immediate | Payment::Later => Some("tok_visa"),
+        Payment::Declined => Some("tok_declined"),
+        Payment::Never => None,
     };
+    request(http, url, order, card).await
+}
+
+/// Repeats the request until its status is final, and returns that.
+async fn request(http: &reqwest::Client, url: &str, order: &Order, card: Option<&str>) -> u16 {
     let body = json!({ "id": order.id, "sku": order.sku, "quantity": order.quantity, "card": card });
     loop {
         match http.post(url).json(&body).timeout(REQUEST_TIMEOUT).send().await {
@@ -276,12 +298,18 @@ async fn place(http: &reqwest::Client, url: &str, order: &Order) -> u16 {
 
 async fn audit(shop: &ShopDeployment, responses: &Responses) {
     let (mut placed, mut declined, mut sold_out) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    let mut expired = Vec::new();
     for (order, statuses) in responses {
-        match (order.is_declined, &statuses[..]) {
-            // If the 201 was lost, the repeated request gets a 200.
-            (false, [200 | 201] | [200, 200 | 201]) => placed.push(order),
-            (false, [422] | [422, 422]) if order.sku == PRODUCTS[0].0 => _ = sold_out.insert(&order.id),
-            (true, [402] | [402, 402]) => _ = declined.insert(&order.id),
+        match (order.payment, &statuses[..]) {
+            // If the first response was lost, the repeated request gets a 200.
+            (Payment::Immediate | Payment::Later, [200 | 201] | [200, 200 | 201]) => placed.push(order),
+            (Payment::Declined, [402] | [402, 402]) => _ = declined.insert(&order.id),
+            (_, [422] | [422, 422]) if order.sku == PRODUCTS[0].0 => _ = sold_out.insert(order),
+            // An expired order can return the last stock between two copies of a request.
+            (Payment::Immediate, [200 | 201, 422]) if order.sku == PRODUCTS[0].0 => placed.push(order),
+            (Payment::Never, [200 | 202 | 410, ..] | [_, 410]) | (Payment::Later, [410]) => {
+                expired.push(order.id.clone());
+            }
             _ => panic!("{order:?} got {statuses:?}"),
         }
     }
@@ -295,10 +323,13 @@ async fn audit(shop: &ShopDeployment, responses: &Responses) {
         .map(|order| (order.id.clone(), order.cents))
         .collect();
     let mut orders = shop.connect("orders").await;
-    let select =
-        sqlx::query_as::<_, (String, String, i32)>("SELECT id, sku, quantity FROM orders ORDER BY id");
+    let select = sqlx::query_scalar::<_, String>("SELECT id FROM orders WHERE status = 'expired' ORDER BY id");
+    assert_eq!(select.fetch_all(&mut orders).await.unwrap(), expired, "expired");
+    let select = sqlx::query_as::<_, (String, String, i32)>(
+        "SELECT id, sku, quantity FROM orders WHERE status <> 'expired' ORDER BY id",
+    );
     assert_eq!(select.fetch_all(&mut orders).await.unwrap(), items, "orders");
-    let select = sqlx::query_as::<_, (String, i64)>("SELECT id, cents FROM orders ORDER BY id");
+    let select = sqlx::query_as::<_, (String, i64)>("SELECT id, cents FROM orders WHERE status = 'paid' ORDER BY id");
     assert_eq!(select.fetch_all(&mut orders).await.unwrap(), amounts, "amounts");
     let select = sqlx::query_as::<_, (String, String, i32)>(
         "SELECT order_id, sku, quantity FROM shipments ORDER BY 1",
@@ -337,7 +368,7 @@ async fn audit(shop: &ShopDeployment, responses: &Responses) {
     }
     assert_eq!(captures, amounts, "captures");
     assert!(
-        sold_out.iter().all(|&id| voided.contains(id)),
+        sold_out.iter().all(|order| order.payment == Payment::Never || voided.contains(&order.id)),
         "{sold_out:?}, {voided:?}"
     );
 
@@ -346,6 +377,7 @@ async fn audit(shop: &ShopDeployment, responses: &Responses) {
     let counts = [
         ("placed", placed.len()),
         ("declined", declined.len()),
+        ("expired", expired.len()),
         ("out of stock", sold_out.len()),
         ("recognized as repeated", repeated.count()),
         ("placed after a voided attempt", retried.count()),

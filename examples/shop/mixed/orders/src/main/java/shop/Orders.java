@@ -7,8 +7,11 @@ import example.synod.Step;
 import example.synod.Synod;
 import example.synod.spring.*;
 import example.synod.spring.Outbox;
+import example.synod.spring.SynodListener;
 import example.synod.spring.SynodRequestInterceptor;
 import example.synod.spring.SynodTransactional;
+import java.time.Duration;
+import java.time.Instant;
 import java.util.Map;
 import org.springframework.beans.factory.annotation.Value;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
@@ -28,7 +31,7 @@ import org.springframework.web.client.RestClient;
 
 /**
  * The shop's public API, on PostgreSQL. Placing an order is one transaction: it inserts the order, authorizes the
- * payment, reserves the stock and publishes an event.
+ * payment, reserves the stock and publishes an event. An unpaid order expires in a second transaction.
  *
  * <p>Environment: SERVER_PORT, SPRING_DATASOURCE_URL, SYNOD_AGENT, INVENTORY_URL, PAYMENTS_URL.
  */
@@ -39,8 +42,11 @@ public class Orders {
             SELECT pg_advisory_xact_lock(1); -- Another instance may be starting too.
             CREATE TABLE IF NOT EXISTS products (sku TEXT PRIMARY KEY, cents INT8 NOT NULL);
             CREATE TABLE IF NOT EXISTS orders (id TEXT PRIMARY KEY, sku TEXT NOT NULL, quantity INT NOT NULL,
-                    cents INT8 NOT NULL);
+                    cents INT8 NOT NULL, status TEXT NOT NULL DEFAULT 'unpaid');
             INSERT INTO products VALUES ('bolt', 450), ('nut', 120) ON CONFLICT DO NOTHING""";
+
+    /** How long an unpaid order holds its stock. It is short, so that you can watch it expire. */
+    private static final Duration TIME_TO_PAY = Duration.ofSeconds(5);
 
     /**
      * The client chooses the id, and repeats the request after a 5xx status. The card is a token: operators can read
@@ -92,36 +98,59 @@ public class Orders {
     @SynodTransactional(maxAttempts = 3, labels = "order=#request.id")
     @Transactional(timeout = 8)
     ResponseEntity<Order> place(@RequestBody NewOrder request) {
-        if (request.id == null
-                || request.id.isEmpty()
-                || request.id.length() > 64
-                || request.quantity < 1
-                || request.card == null) {
-            throw new Rejection(400, "invalid id, quantity or card");
+        if (request.id == null || request.id.isEmpty() || request.id.length() > 64 || request.quantity < 1) {
+            throw new Rejection(400, "invalid id or quantity");
         }
         // The insert waits for the outcome of another request for this id.
         int inserted = db.sql("INSERT INTO orders SELECT :id, sku, :quantity, :quantity * cents FROM products"
                         + " WHERE sku = :sku ON CONFLICT DO NOTHING")
                 .paramSource(request)
                 .update();
+        boolean isPaying = request.card != null && endUnpaid(request.id, "paid");
         Order order = find(request.id, new Rejection(400, "unknown sku"));
         if (!order.sku.equals(request.sku) || order.quantity != request.quantity) {
             throw new Rejection(409, "another order has this id");
         }
-        if (inserted == 0) return ResponseEntity.ok(order);
-        outbox.publish(new Event("orders.placed", null, order));
-        // The payment comes first, so that the stock is not locked while the provider responds.
-        payment.run(new Charge(order.id, request.card, order.cents));
+        int status = 200;
+        if (isPaying) {
+            outbox.publish(new Event("orders.placed", null, order));
+            // The payment comes first, so that the stock is not locked while the provider responds.
+            payment.run(new Charge(order.id, request.card, order.cents));
+            status = 201;
+        } else if (inserted == 1) {
+            Instant expiry = Instant.now().plus(TIME_TO_PAY);
+            outbox.publish(new Event("orders.unpaid", null, order, Map.of(), expiry));
+            status = 202;
+        }
+        if (inserted == 1) reserve(order);
+        return ResponseEntity.status(status).body(order);
+    }
+
+    private void reserve(Order order) {
         inventory
                 .post()
                 .uri("/reservations")
-                .body(Map.of("sku", order.sku, "quantity", order.quantity))
+                .body(order)
                 .retrieve()
                 .onStatus(status -> status.value() == 422, (sent, response) -> {
                     throw new Rejection(422, "out of stock");
                 })
                 .toBodilessEntity();
-        return ResponseEntity.status(201).body(order);
+    }
+
+    /** The order expires, its stock returns and the message is recorded, all in one transaction. */
+    @SynodListener(value = "orders.unpaid", transactional = true)
+    @Transactional
+    void expire(Order order) {
+        if (endUnpaid(order.id, "expired")) {
+            inventory.post().uri("/returns").body(order).retrieve().toBodilessEntity();
+        }
+    }
+
+    /** Returns false if the order is not unpaid. */
+    private boolean endUnpaid(String id, String status) {
+        String sql = "UPDATE orders SET status = ? WHERE id = ? AND status = 'unpaid'";
+        return db.sql(sql).params(status, id).update() == 1;
     }
 
     @GetMapping("/orders/{id}")
@@ -132,7 +161,10 @@ public class Orders {
     private Order find(String id, Rejection absent) {
         return db.sql("SELECT * FROM orders WHERE id = ?")
                 .param(id)
-                .query(Order.class)
+                .query((row, number) -> {
+                    if (row.getString("status").equals("expired")) throw new Rejection(410, "the order has expired");
+                    return new Order(id, row.getString("sku"), row.getInt("quantity"), row.getLong("cents"));
+                })
                 .optional()
                 .orElseThrow(() -> absent);
     }
