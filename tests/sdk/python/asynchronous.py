@@ -6,7 +6,21 @@ import contextvars
 import urllib.request
 
 import httpx
-from common import JOINING_ROUTES, PEER, POOL_SIZE, URLS, Undo, copies, failure, insert, options, reset, sqlalchemy_url
+from common import (
+    JOINING_ROUTES,
+    LISTEN,
+    PEER,
+    POOL_SIZE,
+    URLS,
+    Undo,
+    copies,
+    failure,
+    insert,
+    options,
+    probe,
+    reset,
+    sqlalchemy_url,
+)
 from fastapi import FastAPI, Request, Response
 from stack import LIBRARY
 
@@ -119,6 +133,8 @@ payment.on_confirm(lambda step, input, output: note("confirm", input))
 payment.on_cancel(lambda step, input: note("cancel", input))
 
 
+@client.consumer("hanging", database="a", timeout=1, concurrency=1)
+@client.consumer("transactions", database="a", timeout=21, transactional=True)
 @client.consumer("events", database="a", timeout=21)
 async def consume(message):
     await work(message.json(), attempt=message.attempt)
@@ -185,10 +201,23 @@ async def perform(op, attempt):
             await synod.AsyncTransaction.current().lock(name)
         case {"note": name}:
             await note(name)
+        case {"hang": name}:
+            await note(name, LISTEN)
+            await hang()
+        case {"probe": _}:
+            await asyncio.to_thread(probe)
+        case {"nest": ops}:
+            await client.transactional(work)(ops)
         case {"sleep": ms}:
             await asyncio.sleep(ms / 1000)
         case {"fail": when} if when == "permanent" or attempt == 1:
             raise RuntimeError("the work failed")
+
+
+async def hang() -> None:
+    while True:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
 
 
 async def publish_on(handle, op):

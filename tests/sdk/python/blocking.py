@@ -12,6 +12,7 @@ import httpx
 import requests
 from common import (
     JOINING_ROUTES,
+    LISTEN,
     MULTI_STATEMENTS,
     PEER,
     POOL_SIZE,
@@ -22,6 +23,7 @@ from common import (
     failure,
     insert,
     options,
+    probe,
     reset,
     sqlalchemy_url,
 )
@@ -255,6 +257,8 @@ payment.on_confirm(lambda step, input, output: note("confirm", input))
 payment.on_cancel(lambda step, input: note("cancel", input))
 
 
+@client.consumer("hanging", database="a", timeout=1, concurrency=1)
+@client.consumer("transactions", database="a", timeout=21, transactional=True)
 @client.consumer("events", database="a", timeout=21)
 def consume(message):
     with handler_context():
@@ -332,6 +336,13 @@ def perform(op, attempt):
             synod.Transaction.current().lock(name)
         case {"note": event}:
             note(event)
+        case {"hang": event}:
+            note(event, LISTEN)
+            threading.Event().wait()
+        case {"probe": _}:
+            probe()
+        case {"nest": ops}:
+            client.transactional(work)(ops)
         case {"sleep": ms}:
             time.sleep(ms / 1000)
         case {"fail": when} if when == "permanent" or attempt == 1:

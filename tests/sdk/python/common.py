@@ -1,6 +1,8 @@
 """What the blocking and the async adapter share. `../README.md` specifies an adapter."""
 
 import os
+import urllib.error
+import urllib.request
 from collections.abc import Sequence
 from typing import Any
 
@@ -11,6 +13,7 @@ from stack import DRIVER
 
 import synod
 
+LISTEN = os.environ["LISTEN"]
 PEER = os.environ["PEER"]
 URLS = {"a": os.environ["DATABASE_A"], "b": os.environ["DATABASE_B"]}
 POOL_SIZE = 3
@@ -57,6 +60,13 @@ def copies(op: dict[str, Any]) -> list[synod.OutgoingMessage]:
 
 def insert(id: str) -> str:
     return f"INSERT INTO ledger VALUES ('{id}')"
+
+
+def probe() -> None:
+    try:
+        urllib.request.urlopen(f"{PEER}/probe", b"").close()
+    except urllib.error.HTTPError:
+        raise RuntimeError("the work failed") from synod.RetryableError("the peer is unavailable")
 
 
 class Undo(Exception):

@@ -226,6 +226,26 @@ class Cases:
             level.run_handlers(client, until=lambda: 2 in store.balances())
         assert store.balances() == [100, 1, 2]
 
+    def test_transactional_handler_is_an_initiator(self, level, client, store):
+        topic, confirmed, outcomes = unique("expired"), [], []
+        step = client.step(unique("refund"))(lambda _, amount: amount)
+        step.on_confirm(lambda _, amount, output: confirmed.append(output))
+        step.on_cancel(print)
+
+        @client.consumer(topic, transactional=True)
+        def expire(message):
+            txn = synod.Transaction.current()
+            txn.lock(topic)
+            store.open_account(step(message.json()))
+            stub(200).post("/")
+            txn.after_commit(lambda: outcomes.append(txn.outcome))
+
+        with client.workers():
+            with store.local_transaction() as publish:
+                publish(topic, 1)
+            level.run_handlers(client, until=lambda: confirmed and outcomes)
+        assert (store.balances(), confirmed, outcomes) == ([100, 1], [1], ["committed"])
+
     def test_only_committed_batches_are_consumed(self, level, client, store):
         topic = unique("opened")
         client.batch_consumer(topic)(lambda messages: [store.open_account(message.json()) for message in messages])

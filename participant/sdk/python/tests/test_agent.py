@@ -22,7 +22,7 @@ def test_wrong_token_and_version_are_named(synod_agent, monkeypatch):
     with pytest.raises(synod.AbortedError, match="wrong token"):
         synod.Client(synod_agent.replace("tcp://", "tcp://x")).transactional(lambda: None)()
     monkeypatch.setattr(_agent, "VERSION", 7)
-    with pytest.raises(synod.AbortedError, match=r"version 7 .* version 5"):
+    with pytest.raises(synod.AbortedError, match=r"version 7 .* version 6"):
         synod.Client().transactional(lambda: None)()
 
 

@@ -14,6 +14,7 @@ import fastapi
 import flask
 import httpx
 import pytest
+from mode_cases import stub
 from psycopg_pool import ConnectionPool
 from pydantic import BaseModel
 from sqlalchemy import text
@@ -380,6 +381,21 @@ def test_message_has_a_delay_and_headers(client, pool):
             publish(conn, "orders.expired", {"id": "A1"}, deliver_at=due, headers={"tenant": "acme"})
         assert received.get(timeout=60) == ({"id": "A1"}, "acme")
         assert datetime.now(UTC) >= due
+
+
+def test_handler_changes_its_database_and_calls_a_service_in_one_transaction(client, pool, balances):
+    inventory = stub(200)
+
+    @client.consumer("holds.expired", transactional=True)
+    def release_hold(message: synod.Message) -> None:
+        hold = message.json()
+        enlist(pool).execute("UPDATE accounts SET balance = balance + %s WHERE id = 1", [hold["amount"]])
+        inventory.delete(f"/holds/{hold['id']}").raise_for_status()
+
+    with client.workers():
+        with pool.connection() as conn:
+            publish(conn, "holds.expired", {"id": "A1", "amount": 10})
+        wait_until(lambda: balances() == [110])
 
 
 def test_many_messages_are_published_and_consumed_at_once(client, pool, balances):

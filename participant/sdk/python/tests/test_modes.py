@@ -233,6 +233,31 @@ def test_failed_consumer_raises_in_the_test_and_is_rolled_back(mode, sqlite):
     assert (message.body, message.headers) == (b"good", {"content-type": "application/json"})
 
 
+def test_transactional_handler_whose_commit_aborts_is_rolled_back_and_not_repeated(mode, sqlite):
+    client = synod.Client()
+    client.consumer("opened", transactional=True)(lambda message: enlist(sqlite).add(Account(balance=message.json())))
+    mode.abort_next_commit()
+    with pytest.raises(synod.RetryableError):
+        mode.consume(client, "opened", 1)
+    mode.consume(client, "opened", 2)
+    assert balances_of(sqlite) == [100, 2]
+
+
+@pytest.mark.parametrize("action", ["transaction", "step", "lock"])
+def test_plain_handler_that_needs_a_transaction_is_told_the_option(mode, action):
+    client = synod.Client()
+    step = client.step("pay")(print)
+    step.on_cancel(print)
+    actions = {
+        "transaction": client.transactional(print),
+        "step": lambda: step(1),
+        "lock": lambda: synod.Transaction.current().lock("one"),
+    }
+    client.consumer("opened")(lambda message: actions[action]())
+    with pytest.raises(synod.UsageError, match="`transactional=True`"):
+        mode.consume(client, "opened")
+
+
 def test_real_transaction_is_refused(mode):
     app = flask.Flask(__name__)
     app.wsgi_app = synod.flask.SynodMiddleware(app)

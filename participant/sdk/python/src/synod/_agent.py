@@ -15,7 +15,7 @@ from ._io import Endpoint, Runtime, Stream
 from ._settings import parse_addresses, variable
 from ._stand_in import stand_in
 
-VERSION = 5
+VERSION = 6
 DEFAULT_ADDRESS = "unix:///run/synod/agent.sock"
 
 # For connecting, and for a request that the agent answers from memory.

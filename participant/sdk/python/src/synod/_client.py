@@ -1,14 +1,14 @@
 import asyncio
 import contextlib
+import contextvars
 import functools
 import inspect
 import ssl
 import threading
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, ParamSpec, TypeVar, overload
 
-from ._agent import TIMEOUT, Agent
+from ._agent import Agent
 from ._blocks import block_only
 from ._context import in_scope
 from ._drivers import install_guards
@@ -21,7 +21,7 @@ from ._marks import ViewMark, Work, decorate
 from ._responses import ErrorResponse, check_result
 from ._steps import AsyncStep, Invoke, Phase, Step, StepContext, guard
 from ._transaction import AsyncTransaction, Transaction
-from ._workers import Message, Subscription, Worker
+from ._workers import Message, Subscription, Worker, start_workers, stop_workers
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -42,7 +42,13 @@ class _BaseClient:
         install_guards()
 
     def consumer(
-        self, topic: str, *, database: str | None = None, concurrency: int = 4, timeout: float | None = None
+        self,
+        topic: str,
+        *,
+        database: str | None = None,
+        concurrency: int = 4,
+        timeout: float | None = None,
+        transactional: bool = False,
     ) -> Callable[[Consumer], Consumer]:
         """Register the handler of a topic, which `workers` runs.
 
@@ -51,11 +57,18 @@ class _BaseClient:
 
         Up to `concurrency` handlers run at once, and their pool needs one connection more. A handler fails after
         `timeout` seconds, by default 20.
+
+        A `transactional` handler is the initiator of a global transaction, so it can make calls, run steps and take
+        locks, and need not enlist a database. The message takes effect exactly once in all services. `timeout` is that
+        transaction's deadline, and at most 300.
         """
 
         def register(handler: Consumer) -> Consumer:
+            def handle(messages: list[Message]) -> Awaitable[object]:
+                return self._invoke(handler, messages[0])
+
             fields = {"topic": topic, "database": database}
-            self._subscribe(fields, lambda messages: self._invoke(handler, messages[0]), concurrency, timeout)
+            self._subscribe(Subscription(fields, handle, concurrency, timeout, is_transactional=transactional))
             return handler
 
         return register
@@ -67,12 +80,14 @@ class _BaseClient:
 
         The list has 1 to 256 messages, without duplicates and in order per key. If the handler raises, or takes over
         1 s for several messages, it is rolled back, and each message is handled again in a list of its own. Only a
-        message that fails alone spends an attempt, and `timeout` applies to such a list.
+        message that fails alone spends an attempt, and `timeout` applies to such a list. A batch
+        consumer cannot be transactional.
         """
 
         def register(handler: BatchConsumer) -> BatchConsumer:
             fields = {"topic": topic, "database": database}
-            self._subscribe(fields, functools.partial(self._invoke, handler), concurrency, timeout, is_batch=True)
+            handle = functools.partial(self._invoke, handler)
+            self._subscribe(Subscription(fields, handle, concurrency, timeout, is_batch=True))
             return handler
 
         return register
@@ -131,22 +146,14 @@ class _BaseClient:
 
         return decorate(view, ViewMark(joins=True, is_async=self._is_async, run=run_as_callee))
 
-    def _subscribe(
-        self,
-        fields: dict[str, str | None],
-        handle: Invoke,
-        concurrency: int,
-        timeout: float | None,
-        *,
-        is_batch: bool = False,
-    ) -> None:
-        if any(known.fields == fields for known in self._subscriptions):
-            raise UsageError(f"{fields} has a handler already")
-        self._subscriptions.append(Subscription(fields, handle, concurrency, timeout, is_batch))
+    def _subscribe(self, subscription: Subscription) -> None:
+        if any(known.fields == subscription.fields for known in self._subscriptions):
+            raise UsageError(f"{subscription.fields} has a handler already")
+        self._subscriptions.append(subscription)
 
-    def _new_workers(self) -> list[Worker]:
+    def _new_workers(self, spawn: Callable[[Worker], None]) -> list[Worker]:
         return [
-            Worker(self._agent, subscription, is_first=number == 0)
+            Worker(self._agent, subscription, spawn, is_first=number == 0)
             for subscription in self._subscriptions
             for number in range(subscription.concurrency)
         ]
@@ -252,7 +259,7 @@ class Client(_BaseClient):
 
         def define(on_try: Callable[[StepContext, Input], T]) -> Step[Input, T]:
             step = Step[Input, T](name, database, on_try, invoke)
-            self._subscribe({"step": name, "database": database}, step._finish, concurrency, timeout)
+            self._subscribe(Subscription({"step": name, "database": database}, step._finish, concurrency, timeout))
             return step
 
         return define
@@ -284,20 +291,16 @@ class Client(_BaseClient):
     @contextlib.contextmanager
     def workers(self) -> Iterator[None]:
         """Run the consumers, confirms and cancels in threads. With a forking server, enter this after the fork."""
-        workers = self._new_workers()
-        threads = [threading.Thread(target=run, args=[one.run()], name="synod", daemon=True) for one in workers]
-        for thread in threads:
-            thread.start()
+
+        def spawn(worker: Worker) -> None:
+            threading.Thread(target=run, args=[worker.run()], name="synod", daemon=True).start()
+
+        workers = self._new_workers(spawn)
         try:
-            ends_at = time.monotonic() + TIMEOUT
-            while not all(worker.has_started for worker in workers) and time.monotonic() < ends_at:
-                time.sleep(0.01)
+            run(start_workers(self._agent, workers))
             yield
         finally:
-            for worker in workers:
-                worker.stop()
-            for thread in threads:
-                thread.join()
+            run(stop_workers(self._agent, workers))
 
 
 class AsyncClient(_BaseClient):
@@ -366,7 +369,7 @@ class AsyncClient(_BaseClient):
     ) -> Callable[[Callable[[StepContext, Input], Awaitable[T]]], AsyncStep[Input, T]]:
         def define(on_try: Callable[[StepContext, Input], Awaitable[T]]) -> AsyncStep[Input, T]:
             step = AsyncStep[Input, T](name, database, on_try, invoke_async)
-            self._subscribe({"step": name, "database": database}, step._finish, concurrency, timeout)
+            self._subscribe(Subscription({"step": name, "database": database}, step._finish, concurrency, timeout))
             return step
 
         return define
@@ -389,17 +392,26 @@ class AsyncClient(_BaseClient):
     @contextlib.asynccontextmanager
     async def workers(self) -> AsyncIterator[None]:
         """Run the consumers, confirms and cancels in tasks, for example in the application's lifespan."""
-        workers = self._new_workers()
-        tasks = [asyncio.create_task(worker.run()) for worker in workers]
+        # A replacement must not inherit the context of the hung handler.
+        context = contextvars.copy_context()
+        tasks: set[asyncio.Task[None]] = set()
+
+        def spawn(worker: Worker) -> None:
+            task = asyncio.create_task(worker.run(), context=context.copy())
+            tasks.add(task)
+            task.add_done_callback(tasks.discard)
+
+        workers = self._new_workers(spawn)
         try:
-            ends_at = time.monotonic() + TIMEOUT
-            while not all(worker.has_started for worker in workers) and time.monotonic() < ends_at:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+            await start_workers(self._agent, workers)
             yield
         finally:
-            for worker in workers:
-                worker.stop()
-            await asyncio.gather(*tasks)
+            try:
+                await stop_workers(self._agent, workers)
+            finally:
+                # Only hung handlers are left, unless the wait was cancelled.
+                for task in tasks:
+                    task.cancel()
 
 
 def _reject_generator() -> None:

@@ -107,6 +107,13 @@ class Branch(abc.ABC):
         Unless the branch has `failed`, it may commit, even if its connection must be destroyed.
         """
 
+    async def abandon(self) -> None:  # noqa: B027
+        """Make the pool replace the connection of a hung handler. The agent ends its transaction.
+
+        This runs in another thread or task than the handler, which may be in a statement. If the handler ever returns,
+        `close` follows, with `must_destroy` set.
+        """
+
     def settle(self, *, aborted: bool) -> None:  # noqa: B027
         """Update an ORM's objects to match the outcome, without I/O. Called only after `close(failed=False)`.
 

@@ -63,6 +63,18 @@ class Enlistment:
             if self._slot:
                 self._slot.release()
 
+    async def abandon(self) -> None:
+        """Free the slot and the connection of a hung handler. `close` still follows if the handler returns."""
+        self.branch.must_destroy = True
+        try:
+            with setting(is_managing_branch, True):
+                await self.branch.abandon()
+        except Exception:
+            logger.warning("cannot take a connection from a hung handler", exc_info=True)
+        finally:
+            if self._slot:
+                self._slot.release()
+
     @property
     def may_have_statements(self) -> bool:
         return self.branch._has_statements or not self.branch._reports_statements

@@ -17,7 +17,10 @@ class AbortedError(SynodError):
 
 
 class RetryableError(AbortedError):
-    """The cause is a conflict or an outage, so a new transaction may succeed."""
+    """The cause is a conflict or an outage, so a new transaction may succeed.
+
+    Raise it in a consumer, or make it the cause of another exception, to retry the message without spending an attempt.
+    """
 
     status = 503
     reason: Literal["deadlock", "overload"] | None = None
@@ -28,6 +31,10 @@ class DeadlineExceededError(AbortedError):
     """The work outlasted its deadline."""
 
     status = 504
+
+
+class HungHandlerError(DeadlineExceededError):
+    """A job was rejected, because its handler is still running past its timeout. No application code gets this."""
 
 
 class OverlapError(AbortedError):
@@ -69,6 +76,14 @@ class UsageError(SynodError):
 
 class PermanentError(Exception):
     """Raise this in a consumer, confirm or cancel to make its message a dead letter at once."""
+
+
+def not_in_transaction(action: str) -> str:
+    """Return the message for a handler that has tried what only a global transaction can do."""
+    return (
+        f"a plain consumer or a barrier is not part of a global transaction, and cannot {action}; "
+        "declare the consumer with `transactional=True`"
+    )
 
 
 def unwrap(error: BaseException | None) -> SynodError | None:
@@ -163,6 +178,8 @@ def describe(error: BaseException, earlier: Sequence[DatabaseFailure] = ()) -> d
     """
     message = _message_of(error)
     described: dict[str, Any] = {"message": message, "permanent": isinstance(error, PermanentError)}
+    if isinstance(error, HungHandlerError):
+        described["timed_out"] = True
     failures = [*filter(None, map(DatabaseFailure.of, _handled_before(error))), *reversed(earlier)]
     quotes = [(start, failure) for failure in failures if (start := failure.position_in(message)) is not None]
     own_message = message[: min((start for start, _ in quotes), default=None)]

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from typing import Any, TypeVar
 
 from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseconds
-from ._context import in_scope, in_transaction, incoming, require
+from ._context import in_scope, incoming, require
 from ._enlistment import logger
 from ._errors import AbortedError, InDoubtError, RetryableError, SynodError, UsageError, after_step, from_reply
 from ._io import Asyncio
@@ -78,20 +78,14 @@ class Initiator:
         """Run a block in a new transaction and commit it, or as part of the one that is running."""
         if in_scope():
             outer = require(is_async=isinstance(self._agent.runtime, Asyncio))
-            if not in_transaction():
-                outer.reject("a handler cannot begin a transaction, which would repeat with it; publish a message")
+            outer.require_transaction("begin one, which would repeat with it")
             async with outer.nest():
                 yield outer
             return
         with self._tracking_steps():
             scope = await self.begin(trace_headers())
-            try:
-                async with scope.activate():
-                    yield scope
-                await scope.prepare()
-            except BaseException as error:
-                raise await _abort(scope, error)  # noqa: B904
-            await commit(scope, expects_visibility=not self._skips_visibility_wait)
+            async with run_attempt(scope, expects_visibility=not self._skips_visibility_wait):
+                yield scope
 
     @contextlib.contextmanager
     def _tracking_steps(self) -> Iterator[None]:
@@ -157,6 +151,18 @@ class Initiator:
         if self._timeout is not None:
             ends_at = min(ends_at, self._began_at + self._timeout)
         return await _repeat(self._agent, send, ends_at)
+
+
+@contextlib.asynccontextmanager
+async def run_attempt(scope: Scope, *, expects_visibility: bool = True) -> AsyncIterator[None]:
+    """Run a block in an initiator's scope that has just been opened, and commit or abort its transaction."""
+    try:
+        async with scope.activate():
+            yield
+        await scope.prepare()
+    except BaseException as error:
+        raise await _abort(scope, error)  # noqa: B904
+    await commit(scope, expects_visibility=expects_visibility)
 
 
 async def _abort(scope: Scope, error: BaseException) -> BaseException:

@@ -20,6 +20,7 @@ from ._errors import (
     UsageError,
     describe,
     from_reply,
+    not_in_transaction,
     quote,
 )
 from ._hooks import waiting_calls
@@ -43,7 +44,14 @@ Kind = Literal["initiator", "callee", "consumer", "step", "barrier"]
 
 class Scope:
     def __init__(
-        self, agent: Agent, channel: Channel, kind: Kind, opening: Reply, *, handler_database: str | None = None
+        self,
+        agent: Agent,
+        channel: Channel,
+        kind: Kind,
+        opening: Reply,
+        *,
+        handler_database: str | None = None,
+        is_job: bool = False,
     ) -> None:
         self.agent = agent
         self.channel = channel
@@ -85,6 +93,8 @@ class Scope:
         self._handler_database = handler_database
         self.opened_at = time.monotonic()
         self._deadline: float = self.opened_at + opening["timeout_ms"] / 1000
+        # Whether the channel is a worker's, which keeps it after the scope.
+        self._is_job = is_job
         self._owns_channel = True
         self._offers: dict[str, Reply | None] = opening.get("branches") or {}
         # The databases in which a branch would overlap with an earlier one.
@@ -96,6 +106,8 @@ class Scope:
         self._failure: BaseException | None = None
         # Describes why a branch could not begin. The work may wrap or replace that error.
         self._enlist_failure: dict[str, Any] | None = None
+        # The error to report if a job's deadline passes now, because it is waiting for a connection.
+        self._stall: dict[str, Any] | None = None
         # The branches that hold a connection.
         self._enlisted: dict[Database[Any], Enlistment] = {}
         self._unsettled: list[Enlistment] = []
@@ -116,6 +128,10 @@ class Scope:
     @property
     def is_requesting(self) -> bool:
         return self._request_lock.locked()
+
+    @property
+    def is_waiting_for_connection(self) -> bool:
+        return self._stall is not None
 
     @property
     def has_branches(self) -> bool:
@@ -148,6 +164,10 @@ class Scope:
         error = UsageError(message)
         self.prevent_commit(error)
         raise error
+
+    def require_transaction(self, action: str) -> None:
+        if self.kind not in ("initiator", "callee"):
+            self.reject(not_in_transaction(action))
 
     def check_open(self) -> None:
         if not self.is_open:
@@ -245,33 +265,19 @@ class Scope:
 
     @contextlib.contextmanager
     def _reporting_stall(self) -> Iterator[None]:
-        """Give a message back to the agent if its branch has not begun by the deadline.
-
-        A pool or driver may wait for much longer, and the agent would count that as a timeout of the handler.
-        """
-        if self.kind != "consumer":
+        """Record that a job is waiting for its database, so that an outage does not count as its handler's timeout."""
+        if not self._is_job:
             yield
             return
-        error = {"message": "no connection was ready", "enlist_timeout_ms": to_milliseconds(self.remaining)}
-
-        async def report() -> None:
-            async with self._request_lock:
-                if not self.is_open:
-                    return
-                with contextlib.suppress(AgentLostError):
-                    await self.channel.exchange("end", TIMEOUT, error=error)
-                # The worker subscribes again once the handler has returned.
-                self.channel.stream.close()
-
-        cancel = self.agent.runtime.schedule(self.remaining, report)
+        self._stall = {"message": "no connection was ready", "enlist_timeout_ms": to_milliseconds(self.remaining)}
         try:
             yield
         except BaseException:
             if self.is_expired:
-                self._enlist_failure = error
+                self._enlist_failure = self._stall
             raise
         finally:
-            cancel()
+            self._stall = None
 
     @contextlib.contextmanager
     def _recording_enlist_failure(self) -> Iterator[None]:
@@ -485,10 +491,21 @@ class Scope:
             self.disconnect()
             raise
         self.ran_step = reply.get("ran_step", self.ran_step)
-        if self.kind not in ("consumer", "step"):
-            self._owns_channel = False
+        self._owns_channel = False
+        if not self._is_job:
             self.agent.release(self.channel)
         return reply
+
+    async def abandon(self) -> None:
+        """End the scope of a hung handler from another thread or task, and free its connections for other scopes."""
+        self.is_open = False
+        error = self._stall or {"message": "the handler is still running after its timeout", "timed_out": True}
+        async with self._request_lock:
+            with contextlib.suppress(AgentLostError):
+                await self.channel.exchange("end", TIMEOUT, error=error, branches=self._branch_reports)
+            self.channel.stream.close()
+        for enlistment in list(self._enlisted.values()):
+            await enlistment.abandon()
 
     def disconnect(self) -> None:
         if self._owns_channel:

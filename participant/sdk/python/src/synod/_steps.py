@@ -55,6 +55,7 @@ class _BaseStep:
     async def _try(self, scope: Scope, input: object) -> Any:
         if "cancel" not in self._handlers:
             raise UsageError(f"the step {self.name!r} has no `on_cancel`")
+        scope.require_transaction("run a step")
         encoded_input = to_json(input)
         scope.ran_step = True
         step = await scope.request("try", database=self._database, step=self.name, input=encoded_input)

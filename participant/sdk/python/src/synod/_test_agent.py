@@ -209,9 +209,15 @@ class MemoryChannel(Channel):
         # A call carries no header here, so a route that begins during a call is taken for its callee.
         is_own_transaction = request.get("mode") == "optional" and not self._memory.running_calls
         self._takes_fault = "mode" not in request or is_own_transaction
-        return {"gtid": self._gtid, "lock_timeout_ms": LOCK_TIMEOUT_MS, **self.open(request, timeout_ms)}
+        return {"gtid": self._gtid, "lock_timeout_ms": LOCK_TIMEOUT_MS, **self._open(request, timeout_ms)}
 
-    def open(self, request: Reply, timeout_ms: int | None) -> Reply:
+    def open_job(self, timeout_ms: int | None, *, is_transactional: bool) -> Reply:
+        """Open a handler's scope, and return the reply to `next` without its job."""
+        if is_transactional:
+            return self._on_begin({"deadline_ms": timeout_ms or DEFAULT_HANDLER_TIMEOUT_MS})
+        return self._open({"op": "next"}, timeout_ms)
+
+    def _open(self, request: Reply, timeout_ms: int | None) -> Reply:
         """Open a scope, and return the fields that the replies of all kinds of scope have."""
         timeout_ms = timeout_ms or DEFAULT_HANDLER_TIMEOUT_MS
         self._opening = request
@@ -295,7 +301,7 @@ class MemoryChannel(Channel):
             return _failure(f"the barrier rejected the {phase}: {reason}", status=409) | {"reason": reason}
         if record and phase in ("try", record.phase):
             return {"output": record.output if phase == "try" else "null"}
-        return {"lock_timeout_ms": LOCK_TIMEOUT_MS, **self.open(request, request["timeout_ms"])}
+        return {"lock_timeout_ms": LOCK_TIMEOUT_MS, **self._open(request, request["timeout_ms"])}
 
     def _on_output(self, request: Reply) -> Reply:
         self._barrier_output = request["output"]

@@ -151,10 +151,14 @@ class TestMode:
 
     async def _run(self, client: Client | AsyncClient, subscription: Subscription, job: Job) -> None:
         channel = self._memory._connect(client._agent)
-        opening = channel.open({"job": job}, to_milliseconds(subscription.timeout))
+        opening = channel.open_job(
+            to_milliseconds(subscription.timeout), is_transactional=subscription.is_transactional
+        )
         scope = subscription.open_scope(client._agent, channel, opening)
+        if subscription.is_transactional:
+            return await run_job(scope, job, lambda: subscription.handle(job))
         try:
-            await run_job(scope, subscription, job)
+            await run_job(scope, job, lambda: subscription.handle(job))
         except BaseException as error:
             await scope.end(error)
             raise

@@ -7,7 +7,7 @@ from uuid import UUID
 
 from ._agent import Reply
 from ._context import require
-from ._errors import AbortedError, UsageError, causes, describe, is_unsent
+from ._errors import AbortedError, UsageError, causes, describe, is_unsent, not_in_transaction
 from ._io import invoke, invoke_async, run
 from ._outcome import Outcome
 from ._scope import Scope
@@ -76,7 +76,7 @@ class _Response(Protocol):
 class _BaseTransaction:
     def __init__(self, scope: Scope) -> None:
         if scope.kind not in ("initiator", "callee"):
-            raise UsageError("a handler is not part of a global transaction")
+            raise UsageError(not_in_transaction("make calls or take locks"))
         self._scope = scope
 
     @property

@@ -4,6 +4,7 @@ This uses `Connection.pgconn`. A cursor would first send `BEGIN`, which costs a 
 application's row factory, and might prepare the script.
 """
 
+import asyncio
 from typing import Any
 
 import psycopg
@@ -13,11 +14,14 @@ from psycopg.pq import ExecStatus, TransactionStatus
 
 from .integration import claim_connection, require_interfaces, require_tested_version, require_version
 
-__all__ = ["begin_statements", "check_version", "run_script"]
+__all__ = ["begin_statements", "check_version", "evict", "run_script"]
 
 require_version("psycopg", psycopg.__version__, minimum=(3, 2))
 
 AnyConnection = Connection[Any] | AsyncConnection[Any]
+
+# How many seconds `evict` waits for a running statement, whose connection the agent terminates after 1 s.
+_STATEMENT_WAIT = 5.0
 
 
 def check_version() -> None:
@@ -49,6 +53,34 @@ async def run_script(conn: AnyConnection, sql: str) -> str | None:
     if isinstance(conn, AsyncConnection):
         return await conn.wait(operation)
     return conn.wait(operation)
+
+
+async def evict(conn: AnyConnection) -> None:
+    """Implement `Branch.abandon` for a connection of psycopg_pool. Its borrower may still return it to `conn._pool`."""
+    pool: Any = getattr(conn, "_pool", None)
+    if pool is None:
+        return
+    # Closing a connection frees memory that a running statement uses.
+    if isinstance(conn, AsyncConnection):
+        async with asyncio.timeout(_STATEMENT_WAIT), conn.lock:
+            conn.pgconn.finish()
+        await pool.putconn(conn)
+    else:
+        if not conn.lock.acquire(timeout=_STATEMENT_WAIT):
+            raise TimeoutError("a statement is still running on the connection")
+        try:
+            conn.pgconn.finish()
+        finally:
+            conn.lock.release()
+        pool.putconn(conn)
+    vars(conn)["_pool"] = _FormerPool()
+
+
+class _FormerPool:
+    """Stands for the pool of an evicted connection, which would reject a second return."""
+
+    def putconn(self, conn: AnyConnection) -> None:
+        pass
 
 
 def _execute(conn: AnyConnection, sql: str) -> PQGen[str | None]:

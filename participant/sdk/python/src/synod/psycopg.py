@@ -200,6 +200,7 @@ class _PsycopgBranch(Branch):
         self.handle = _AsyncHandle(self) if isinstance(pool, AsyncConnectionPool) else _BlockingHandle(self)
         self._pool = pool
         self._had_autocommit = False
+        self._is_evicted = False
 
     @classmethod
     async def open(cls, pool: Any, timeout: float) -> Self:
@@ -225,7 +226,13 @@ class _PsycopgBranch(Branch):
         await self._close_cursors()
         return []
 
+    async def abandon(self) -> None:
+        await libpq.evict(self.conn)
+        self._is_evicted = True
+
     async def close(self, *, failed: bool) -> None:
+        if self._is_evicted:
+            return
         is_clean = False
         try:
             if self.must_destroy:

@@ -38,6 +38,9 @@ class PostgresBranch(DjangoBranch):
         with self._connection.wrap_database_errors:
             return await libpq.run_script(self._driver, sql)
 
+    async def abandon(self) -> None:
+        await libpq.evict(self._driver)
+
     def _enter_atomic(self) -> None:
         transaction.atomic(self._connection.alias).__enter__()
 

@@ -118,6 +118,11 @@ class SessionBranch(Branch):
     async def close(self, *, failed: bool) -> None:
         await self._call(self._close, failed)
 
+    async def abandon(self) -> None:
+        # An invalidated connection has left its pool already.
+        if not self._connection.invalidated:
+            self._connection.detach()
+
     def has_uncommitted_writes(self) -> bool:
         calls = self.uncommitted.calls
         return self.uncommitted.has_writes or (calls is not None and run_blocking(calls.may_have_written(self._query)))
