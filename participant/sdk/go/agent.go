@@ -26,7 +26,7 @@ import (
 )
 
 const (
-	protocolVersion = 5
+	protocolVersion = 6
 	maxIdleChannels = 32
 	// For connecting, and for a request that the agent answers from memory.
 	agentTimeout = 5 * time.Second

@@ -213,9 +213,9 @@ func (s *scope) sendEnd(req request, wait time.Duration) (reply, error) {
 }
 
 func (s *scope) releaseChannel() {
-	if s.isChannelReusable {
-		s.client.release(s.channel)
-	} else {
+	if !s.isChannelReusable {
 		s.channel.Close()
+	} else if !s.isJob {
+		s.client.release(s.channel)
 	}
 }

@@ -145,7 +145,8 @@ func transactionOf(ctx context.Context) (*scope, error) {
 	case s == nil:
 		return nil, errNoScope
 	case s.gtid == "":
-		return nil, Reject(ctx, "a consumer or barrier is not part of a global transaction; publish a message instead")
+		return nil, Reject(ctx, "a plain consumer or a barrier is not part of a global transaction, and cannot begin one; "+
+			"declare the consumer with `Transactional: true`")
 	default:
 		return s, cmp.Or(checkOwner(ctx), s.checkOpen())
 	}

@@ -15,7 +15,8 @@ var (
 	// ErrAborted means that nothing which was part of the transaction, call or request takes effect.
 	ErrAborted = errors.New("synod: aborted")
 	// ErrRetryable means that it has no effect because of a conflict or an outage, so a new transaction may succeed.
-	// The application or an integration can wrap it, to mark an error of its own as temporary.
+	// The application or an integration can wrap it, to mark an error of its own as temporary. Such an error of a
+	// consumer costs its message no attempt.
 	ErrRetryable = fmt.Errorf("%w by a conflict or an outage", ErrAborted)
 	// ErrUsage means that the application did something that could break atomicity.
 	ErrUsage = fmt.Errorf("%w by a misuse", ErrAborted)
@@ -154,6 +155,7 @@ type appError struct {
 	OwnMessage string `json:"own_message,omitempty"`
 	Retryable  bool   `json:"retryable,omitempty"`
 	Permanent  bool   `json:"permanent,omitempty"`
+	TimedOut   bool   `json:"timed_out,omitempty"`
 	Overloaded bool   `json:"overloaded,omitempty"`
 	Unsent     bool   `json:"unsent,omitempty"`
 	// Set if a branch could not begin: the time that it had.
@@ -174,6 +176,7 @@ func (s *scope) describe(err error) *appError {
 	}
 	class := s.classify(err)
 	described := &appError{Message: s.summarize(err, class.Code), Permanent: errors.Is(err, ErrPermanent)}
+	described.TimedOut = errors.Is(err, errHung)
 	// These rule out a retry, whichever errors accompany them.
 	isBug := errors.Is(err, ErrUsage) || errors.Is(err, ErrOverlap)
 	if described.Permanent || isBug || errors.Is(err, ErrInDoubt) {

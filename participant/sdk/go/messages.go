@@ -55,6 +55,10 @@ type Consumer struct {
 	// in order per key. Success means that all of them are applied. If a batch of several fails or takes over 1 s, it is
 	// rolled back, and each of its messages runs again as a batch of one. Only a message that fails alone spends an attempt.
 	HandleBatch func(ctx context.Context, messages []Message) error
+	// Transactional makes Handle the initiator of a global transaction, so that it can make calls, run steps and take locks,
+	// and need not enlist a database. The message takes effect exactly once in all services. Timeout is that transaction's
+	// deadline, and at most 300 s.
+	Transactional bool
 	// Database is the name of the database at the agent, if it has several.
 	Database string
 	// Concurrency is the number of handlers that run at once in this process. It defaults to 4. Their pool needs one
@@ -64,20 +68,24 @@ type Consumer struct {
 	Timeout time.Duration
 }
 
-// Consume registers a consumer for [Client.StartWorkers]. It panics if the topic has one already, or unless the consumer
-// has exactly one handler.
+// Consume registers a consumer for [Client.StartWorkers]. It panics if the topic has one already, unless the consumer
+// has exactly one handler, and if it is Transactional with HandleBatch.
 func (c *Client) Consume(consumer Consumer) {
 	if (consumer.Handle == nil) == (consumer.HandleBatch == nil) {
 		panic(fmt.Sprintf("synod: the consumer of the topic %q needs either Handle or HandleBatch", consumer.Topic))
 	}
+	if consumer.Transactional && consumer.HandleBatch != nil {
+		panic(fmt.Sprintf("synod: the consumer of the topic %q is Transactional, so it needs Handle instead of HandleBatch", consumer.Topic))
+	}
 	c.subscribe(subscription{
-		kind:         "topic",
-		name:         consumer.Topic,
-		database:     consumer.Database,
-		concurrency:  consumer.Concurrency,
-		timeout:      consumer.Timeout,
-		takesBatches: consumer.HandleBatch != nil,
-		handle:       consumer.handle,
+		kind:            "topic",
+		name:            consumer.Topic,
+		database:        consumer.Database,
+		concurrency:     consumer.Concurrency,
+		timeout:         consumer.Timeout,
+		takesBatches:    consumer.HandleBatch != nil,
+		isTransactional: consumer.Transactional,
+		handle:          consumer.handle,
 	})
 }
 
@@ -97,7 +105,9 @@ type subscription struct {
 	concurrency          int
 	timeout              time.Duration
 	takesBatches         bool
+	isTransactional      bool
 	handle               func(ctx context.Context, job reply) error
+	running              *runningHandlers
 }
 
 func (c *Client) subscribe(sub subscription) {
@@ -111,12 +121,13 @@ func (c *Client) subscribe(sub subscription) {
 			panic(fmt.Sprintf("synod: the %s %q has a handler already", sub.kind, sub.name))
 		}
 	}
+	sub.running = &runningHandlers{scopes: map[jobIdentity]*scope{}}
 	c.subscriptions = append(c.subscriptions, sub)
 }
 
 // StartWorkers runs the consumers, confirms and cancels that are registered, until ctx ends or stop is called. It returns
-// when each worker has subscribed, or has failed to and keeps trying. stop waits for the running handlers. A waiting
-// worker holds no database connection.
+// when each worker has subscribed, or has failed to and keeps trying. stop waits for the running handlers, except those
+// that are past their timeout. A waiting worker holds no database connection.
 func (c *Client) StartWorkers(ctx context.Context) (stop func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -146,12 +157,18 @@ func (c *Client) work(ctx context.Context, sub subscription, reportsOutages bool
 	if sub.takesBatches {
 		subscribe["batch"] = true
 	}
+	if sub.isTransactional {
+		subscribe["transactional"] = true
+	}
 	for isReported := false; ; {
 		ch, _, err := c.open(ctx, subscribe, pollTimeout)
 		started()
 		if err == nil {
 			isReported = false
-			err = c.serveWorker(ctx, ch, sub)
+			err = c.superviseWorker(ctx, ch, sub)
+		}
+		if err == errHung && ctx.Err() == nil {
+			continue
 		}
 		if reportsOutages && !isReported && ctx.Err() == nil {
 			c.config.Logger.WarnContext(ctx, "a worker is disconnected", sub.kind, sub.name, "error", err)
@@ -163,11 +180,31 @@ func (c *Client) work(ctx context.Context, sub subscription, reportsOutages bool
 	}
 }
 
+// superviseWorker runs [Client.serveWorker] in another goroutine, which it leaves behind with errHung if a handler hangs.
+func (c *Client) superviseWorker(ctx context.Context, ch *channel, sub subscription) error {
+	ended := make(chan error, 1)
+	// The channel is closed after a hang, so there is at most one.
+	hangs := make(chan bool, 1)
+	go func() { ended <- c.serveWorker(ctx, ch, sub, hangs) }()
+	select {
+	case err := <-ended:
+		return err
+	case mayReplace := <-hangs:
+		if !mayReplace {
+			select {
+			case <-ended:
+			case <-ctx.Done():
+			}
+		}
+		return errHung
+	}
+}
+
 // serveWorker handles jobs until ctx ends or the channel fails. It continues after a handler has called runtime.Goexit.
-func (c *Client) serveWorker(ctx context.Context, ch *channel, sub subscription) error {
+func (c *Client) serveWorker(ctx context.Context, ch *channel, sub subscription, hangs chan<- bool) error {
 	defer ch.Close()
 	for {
-		err := protect(func() error { return c.handleJobs(ctx, ch, sub) })
+		err := protect(func() error { return c.handleJobs(ctx, ch, sub, hangs) })
 		if !errors.Is(err, errPanic) {
 			return err
 		}
@@ -179,7 +216,7 @@ func (c *Client) serveWorker(ctx context.Context, ch *channel, sub subscription)
 	}
 }
 
-func (c *Client) handleJobs(ctx context.Context, ch *channel, sub subscription) error {
+func (c *Client) handleJobs(ctx context.Context, ch *channel, sub subscription, hangs chan<- bool) error {
 	handlerCtx := context.WithoutCancel(ctx)
 	// The scope of a job that has succeeded. Its `end` also asks for the next job.
 	var succeeded *scope
@@ -191,7 +228,9 @@ func (c *Client) handleJobs(ctx context.Context, ch *channel, sub subscription) 
 		} else if len(job.Messages) == 0 && job.Step == nil {
 			continue
 		}
-		if succeeded, err = c.runJob(handlerCtx, ch, sub, job); err != nil {
+		s := c.newJobScope(handlerCtx, ch, sub, job)
+		succeeded, err = s.runJob(func(ctx context.Context) error { return sub.handleWatched(ctx, s, job, hangs) })
+		if err != nil {
 			c.config.Logger.WarnContext(ctx, "a handler failed", sub.kind, sub.name, "error", err)
 		}
 	}
@@ -216,14 +255,24 @@ func nextJob(ctx context.Context, ch *channel, previous *scope) (reply, error) {
 	return job, err
 }
 
-// runJob runs the handler of messages or of a step in a scope. After a failure, it ends that scope and returns the error.
-// Otherwise it returns the scope, whose `end` the caller must send.
-func (c *Client) runJob(ctx context.Context, ch *channel, sub subscription, job reply) (succeeded *scope, failure error) {
+func (c *Client) newJobScope(ctx context.Context, ch *channel, sub subscription, job reply) *scope {
 	kind := consumerScope
 	if job.Step != nil {
 		kind = stepScope
+	} else if sub.isTransactional {
+		kind = initiatorScope
 	}
 	s := c.newScope(ctx, kind, ch, job)
+	s.isJob = true
+	return s
+}
+
+// runJob runs the handler of messages or of a step. It returns the scope if the caller must still send its `end`, which
+// can then ask for the next job. That is so after a success, unless the handler is transactional.
+func (s *scope) runJob(handle func(context.Context) error) (succeeded *scope, failure error) {
+	if s.kind == initiatorScope {
+		return nil, s.runTransactionalJob(handle)
+	}
 	failure = errPanic
 	// This also runs after a panic or runtime.Goexit. With [protect], each job would have to grow a new goroutine's stack.
 	defer func() {
@@ -235,7 +284,16 @@ func (c *Client) runJob(ctx context.Context, ch *channel, sub subscription, job 
 		hookPanic := protect(func() error { s.runAbortHooks(); return nil })
 		failure = errors.Join(failure, hookPanic)
 	}()
-	return nil, s.perform(func(ctx context.Context) error { return sub.handle(ctx, job) })
+	return nil, s.perform(handle)
+}
+
+// runTransactionalJob commits or aborts the transaction of a handler, and takes its panic for an error.
+func (s *scope) runTransactionalJob(handle func(context.Context) error) error {
+	_, err := s.run(func(ctx context.Context) (err error) {
+		defer func() { err = cmp.Or(panicError(recover()), err) }()
+		return handle(ctx)
+	})
+	return err
 }
 
 // protect turns a panic into an error, as net/http does, so that one message cannot stop the service.

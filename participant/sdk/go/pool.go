@@ -56,6 +56,15 @@ type Branch interface {
 	Close(ctx context.Context, failure error) (wasLost bool)
 }
 
+// AbandonableBranch is a [Branch] whose connection the application can use without its [Guard], for example through open
+// rows. If a handler is still running after its timeout, Synod calls Close on any other branch while that handler runs.
+type AbandonableBranch interface {
+	Branch
+	// Abandon makes the pool replace the connection. It is called once, concurrently with anything that the handler does.
+	// Close follows if the handler ever returns.
+	Abandon()
+}
+
 var errNotEnlisted = misuse("a statement ran on a registered pool inside a scope, where it would commit on its own; " +
 	"use the handle that Enlist returns, or the context from synod.Outside if it is meant to commit alone" +
 	"; see https://synod.example/blob/main/coordinator/docs/develop/go/mistakes.md#using-the-pool-without-enlisting-it")
@@ -179,8 +188,8 @@ func (p *Pool) beginBranch(ctx context.Context, s *scope) (*enlistment, error) {
 			return nil, err
 		}
 	}
-	if s.kind == consumerScope {
-		stop := s.reportStall()
+	if s.isJob {
+		stop := s.recordStall()
 		defer stop()
 	}
 	// A barrier in a try is work for which the last connection is reserved: the branches are waiting for it.

@@ -33,6 +33,8 @@ type scope struct {
 	gtid string
 	// Set for a callee on a read-only route.
 	isReadOnly bool
+	// Set if the channel is a worker's, which keeps it after the scope.
+	isJob bool
 	// The binding of the context from which the scope was opened.
 	origin   binding
 	openedAt time.Time
@@ -47,6 +49,8 @@ type scope struct {
 	hasLock atomic.Bool
 	// Why a branch could not begin, if that was the first failure.
 	enlistFailure atomic.Pointer[appError]
+	// The error to report if a job's deadline passes now, because it is waiting for a connection.
+	stall atomic.Pointer[appError]
 
 	// The latest error of a statement. The work may quote it without wrapping it.
 	statementError atomic.Pointer[error]
@@ -217,26 +221,14 @@ func (s *scope) stopWork(err error) error {
 	return err
 }
 
-// stallWait is how long after the deadline a driver that observes its context has returned.
-const stallWait = 100 * time.Millisecond
-
-// reportStall gives a message back to the agent unless stop is called before the deadline. A driver may ignore its context
-// while it waits for a silent server, and the agent would count that as a timeout of the handler.
-func (s *scope) reportStall() (stop func()) {
-	timeout := time.Until(s.deadline)
-	stall := &appError{Message: "no connection was ready", EnlistTimeoutMS: max(timeout.Milliseconds(), 1)}
-	timer := time.AfterFunc(timeout+stallWait, func() {
-		s.requesting.Lock()
-		defer s.requesting.Unlock()
-		if !s.hasEnded() {
-			_, _ = s.channel.request(context.Background(), request{"op": "end", "error": stall}, agentTimeout)
-			// The worker subscribes again once the handler has returned.
-			s.channel.Close()
-		}
-	})
+// recordStall records until stop is called that a job is waiting for its database. A driver may ignore its context while it
+// waits for a silent server, and that outage must not count as a timeout of the handler.
+func (s *scope) recordStall() (stop func()) {
+	stall := &appError{Message: "no connection was ready", EnlistTimeoutMS: max(s.remaining().Milliseconds(), 1)}
+	s.stall.Store(stall)
 	return func() {
-		timer.Stop()
-		if !time.Now().Before(s.deadline) {
+		s.stall.Store(nil)
+		if s.remaining() == 0 {
 			s.enlistFailure.Store(stall)
 		}
 	}

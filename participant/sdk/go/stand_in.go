@@ -79,9 +79,18 @@ func (c *Client) runTestJob(ctx context.Context, kind, name string, encoded []by
 	}
 	ch := c.connectTo(standin.Current())
 	defer ch.Close()
+	if sub.isTransactional {
+		opening, err := ch.request(ctx, request{"op": "begin", "deadline_ms": job.TimeoutMS}, agentTimeout)
+		if err != nil {
+			return err
+		}
+		job.GTID = opening.GTID
+		job.LockTimeoutMS = opening.LockTimeoutMS
+	}
 	return protect(func() error {
-		succeeded, err := c.runJob(withoutScope(ctx), ch, sub, job)
-		if err == nil {
+		s := c.newJobScope(withoutScope(ctx), ch, sub, job)
+		succeeded, err := s.runJob(func(ctx context.Context) error { return sub.handle(ctx, job) })
+		if succeeded != nil {
 			_, err = succeeded.report(nil)
 		}
 		return err

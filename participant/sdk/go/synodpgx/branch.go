@@ -23,6 +23,7 @@ type branch struct {
 	conn            *pgx.Conn
 	hasSentEnd      bool
 	hasScriptFailed bool
+	isAbandoned     bool
 	// Nil unless the work has asked for large objects, which pgx offers only on a Tx of its own.
 	largeObjectTx pgx.Tx
 	// Set while only a test's transaction can send statements on conn directly, so that those are not enlisted. The work
@@ -91,10 +92,20 @@ func (b *branch) End(ctx context.Context, script []string, receiptQuery string) 
 	return string(last.Rows[0][0]), nil
 }
 
+// Abandon implements [synod.AbandonableBranch]. Of a connection, only the socket is safe for concurrent use.
+func (b *branch) Abandon() {
+	b.isAbandoned = true
+	b.borrowed.Hijack().PgConn().Conn().Close()
+}
+
 func (b *branch) Close(ctx context.Context, failure error) (wasLost bool) {
 	// The pool destroys a connection unless the server has reported it idle.
 	defer b.borrowed.Release()
 	defer b.pool.branches.Delete(b.conn)
+	if b.isAbandoned {
+		b.conn.Close(ctx)
+		return false
+	}
 	wasLost = b.conn.IsClosed() && isConnectionError(failure)
 	if failure != nil && b.conn.PgConn().TxStatus() != 'I' {
 		_, err := b.runScript(ctx, "ROLLBACK")

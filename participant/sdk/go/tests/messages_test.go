@@ -381,3 +381,20 @@ func TestConsumerNeedsExactlyOneHandler(t *testing.T) {
 		}()
 	}
 }
+
+func TestPlainHandlerThatBeginsATransactionIsToldTheOption(t *testing.T) {
+	mode := synodtest.StartTestMode(t)
+	f := newFixture(t, "pgx")
+	f.client.Consume(synod.Consumer{Topic: "plain", Handle: func(ctx context.Context, _ synod.Message) error {
+		return errorOf(f.client.Transact(ctx, fail))
+	}})
+	f.expectMisuse(mode.Consume(t.Context(), f.client, synod.Message{Topic: "plain"}), "`Transactional: true`")
+}
+
+func TestBatchConsumerCannotBeTransactional(t *testing.T) {
+	defer func() {
+		expectEqual(t, []any{recover()}, `synod: the consumer of the topic "t" is Transactional, so it needs Handle instead of HandleBatch`)
+	}()
+	handle := func(context.Context, []synod.Message) error { return nil }
+	newFixture(t, "pgx").client.Consume(synod.Consumer{Topic: "t", Transactional: true, HandleBatch: handle})
+}

@@ -452,6 +452,30 @@ func TestGuideBatches(t *testing.T) {
 	f.expectRows("placed", "paid")
 }
 
+func TestGuideTransactionalConsumer(t *testing.T) {
+	f := newFixture(t, "pgx")
+	client, pool, topic := f.client, f.pool, fmt.Sprint("orders.", rand.Uint32())
+	callInventory := (&world{fixture: f}).callStub(http.StatusOK)
+	releaseHold := func(ctx context.Context, _ string) error { return callInventory(ctx) }
+	client.Consume(synod.Consumer{Topic: topic, Database: "postgres", Transactional: true,
+		Handle: func(ctx context.Context, message synod.Message) error {
+			db, err := synodsql.Enlist(ctx, pool)
+			if err != nil {
+				return err
+			}
+			if _, err := db.ExecContext(ctx, "INSERT INTO log VALUES ($1)", string(message.Body)); err != nil {
+				return err
+			}
+			return releaseHold(ctx, string(message.Body))
+		},
+	})
+	t.Cleanup(client.StartWorkers(context.Background()))
+
+	f.expectSuccess(f.publishLocally(synod.Event{Topic: topic, Body: "A1"}))
+	f.awaitRows(1)
+	f.expectRows("A1")
+}
+
 func (s shop) enlistedHandler(observe func(synod.Message)) func(context.Context, synod.Message) error {
 	return func(ctx context.Context, message synod.Message) error {
 		observe(message)

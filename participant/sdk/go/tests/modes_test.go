@@ -42,6 +42,16 @@ var modeCases = map[string]func(*world){
 		w.expectEffects("b", "a", "c")
 	},
 
+	"a transactional handler is an initiator": func(w *world) {
+		event := synod.Event{Topic: w.topic + ".transactional", Body: "handled"}
+		w.expectSuccess(w.store.pool().publish(w.Context(), event))
+		if w.mode != nil {
+			w.expectSuccess(w.mode.Consume(w.Context(), w.client, w.mode.Published(event.Topic)[0]))
+		}
+		w.expectPhases("confirm handled")
+		w.expectEffects("handled")
+	},
+
 	"a panic rolls back": func(w *world) {
 		func() {
 			defer func() { recover() }()

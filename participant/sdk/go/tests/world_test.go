@@ -125,6 +125,17 @@ func (w *world) registerHandlers() {
 			return nil
 		},
 	})
+	w.client.Consume(synod.Consumer{
+		Topic:         w.topic + ".transactional",
+		Database:      w.store.database(),
+		Concurrency:   1,
+		Transactional: true,
+		Handle: func(ctx context.Context, message synod.Message) error {
+			id := string(message.Body)
+			lock := func(ctx context.Context) error { return errorOf(synod.Lock(ctx, w.topic)) }
+			return all(lock, w.try(id), w.write(id))(ctx)
+		},
+	})
 	w.step = synod.RegisterStep(w.client, synod.Step[string, string]{
 		Name:        w.topic,
 		Database:    w.store.database(),

@@ -74,6 +74,8 @@ func main() {
 	})
 	client.Consume(synod.Consumer{Topic: "events", Database: "a", Timeout: 21 * time.Second, Handle: handleMessage})
 	client.Consume(synod.Consumer{Topic: "batches", Database: "a", Timeout: 21 * time.Second, HandleBatch: handleBatch})
+	client.Consume(synod.Consumer{Topic: "transactions", Database: "a", Timeout: 21 * time.Second, Transactional: true, Handle: handleMessage})
+	client.Consume(synod.Consumer{Topic: "hanging", Database: "a", Timeout: time.Second, Concurrency: 1, Handle: handleMessage})
 	client.StartWorkers(context.Background())
 
 	server := grpc.NewServer(synodgrpc.ServerOptions(client, synod.Routes{grpcMethod: synod.Required})...)

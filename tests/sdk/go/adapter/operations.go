@@ -6,6 +6,7 @@ import (
 	"database/sql"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
 	"os"
@@ -27,12 +28,12 @@ type operation struct {
 	Database, On                       string
 	SQL, ORM, Native, Local, End, Keep string
 	Hook, Topic, Key, Call, GRPC       string
-	Step, Lock, Note, Fail             string
+	Step, Lock, Note, Fail, Hang       string
 	Publish, Ops                       json.RawMessage
-	Spawn, Foreign, Savepoint          []operation
+	Spawn, Foreign, Savepoint, Nest    []operation
 	Sleep                              int
 	Status, Count                      *int
-	Ignore, Discard                    bool
+	Ignore, Discard, Probe             bool
 	Independent                        *string
 	RollbackOnly                       bool `json:"rollback_only"`
 }
@@ -88,6 +89,15 @@ func perform(ctx context.Context, op operation, attempt int) error {
 		return errorOf(synod.Lock(ctx, op.Lock))
 	case op.Note != "":
 		return note(op.Note, "")
+	case op.Hang != "":
+		if err := note(op.Hang, os.Getenv("LISTEN")); err != nil {
+			return err
+		}
+		select {}
+	case op.Probe:
+		return probe()
+	case op.Nest != nil:
+		return transact(ctx, func(ctx context.Context) error { return work(ctx, op.Nest, 0) })
 	case op.Sleep != 0:
 		time.Sleep(time.Duration(op.Sleep) * time.Millisecond)
 	case op.Fail == "permanent" || op.Fail != "" && attempt == 1:
@@ -219,6 +229,18 @@ func writeIfAsked(ctx context.Context, stepID, input string) error {
 		return errorOf(synod.Barrier(ctx, current.Load(), request, func(ctx context.Context) (any, error) {
 			return nil, useDatabase(ctx, operation{SQL: insert})
 		}))
+	}
+	return nil
+}
+
+func probe() error {
+	response, err := http.Post(os.Getenv("PEER")+"/probe", "text/plain", nil)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		return fmt.Errorf("the peer is unavailable: %w", synod.ErrRetryable)
 	}
 	return nil
 }
