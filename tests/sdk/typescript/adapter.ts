@@ -85,6 +85,16 @@ synod.consume('events', (message, tx) => work(tx, message.json() as Op[], messag
   timeoutMs: 21_000,
   database: 'a',
 });
+synod.consume('transactions', (message, txn) => work(txn, message.json() as Op[], message.attempt), {
+  timeoutMs: 21_000,
+  database: 'a',
+  transactional: true,
+});
+synod.consume('hanging', (message, tx) => work(tx, message.json() as Op[], message.attempt), {
+  timeoutMs: 1_000,
+  database: 'a',
+  concurrency: 1,
+});
 synod.consumeBatch(
   'batches',
   async (messages, tx) => {
@@ -120,8 +130,17 @@ async function perform(scope: Scope, op: Op, attempt: number): Promise<unknown> 
   if (op.step) return payment(txn, String(op.step));
   if (op.lock) return txn.lock(String(op.lock));
   if (op.note) return note(op.note);
+  if (op.hang) return note(op.hang, LISTEN).then(() => new Promise(() => {}));
+  if (op.probe) return probe();
+  if (op.nest) return initiator.transaction((own) => work(own, op.nest as Op[]));
   if (op.sleep) return sleep(Number(op.sleep));
   if (op.fail === 'permanent' || (op.fail && attempt === 1)) throw new Error('the work failed');
+}
+
+async function probe(): Promise<void> {
+  const response = await fetch(`${PEER}/probe`, { method: 'POST' });
+  if (!response.ok)
+    throw new Error('the work failed', { cause: new RetryableError('the peer is unavailable') });
 }
 
 async function use(handle: Handle, op: Op): Promise<unknown> {

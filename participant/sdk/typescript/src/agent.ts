@@ -9,7 +9,7 @@ import { AgentLostError, type Failure, fromReply, inDoubtFromReply, UsageError }
 import { type Address, parseAddresses, variable } from './settings.ts';
 import { standIn } from './stand-in.ts';
 
-const version = 5;
+const version = 6;
 const defaultAddress = 'unix:///run/synod/agent.sock';
 const maxIdleChannels = 32;
 

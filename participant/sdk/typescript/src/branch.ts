@@ -95,8 +95,8 @@ export class BranchState implements Branch {
     let scripts = this.#scope.isRejected(database) ? await this.#scope.takeScripts(database) : undefined;
     const wait = new PoolWait(this.#scope, this.#pool);
     // During an outage, other handlers hold the slots. That wait must cost a message no attempt either.
-    const isConsumer = this.#scope.kind === 'consumer';
-    if (!isConsumer) await this.#acquireSlot(wait);
+    const { isJob } = this.#scope;
+    if (!isJob) await this.#acquireSlot(wait);
     let connection: BranchConnection<object> | undefined;
     let runner: ScriptRunner | undefined;
     const timeoutMs = this.#scope.remainingMs;
@@ -109,7 +109,7 @@ export class BranchState implements Branch {
     };
     this.signal.addEventListener('abort', onAbort);
     try {
-      if (isConsumer) await wait.acquireSlot();
+      if (isJob) await wait.acquireSlot();
       connection = await wait.checkOut(this);
       scripts ??= await this.#scope.takeScripts(database);
       this.database = scripts.database;

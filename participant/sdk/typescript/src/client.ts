@@ -2,9 +2,17 @@ import { Agent, type AgentOptions } from './agent.ts';
 import { ambient, findMisuse, outside } from './ambient.ts';
 import type { DatabaseOptions } from './database.ts';
 import { guardInstalledDrivers } from './driver-guards.ts';
-import { chooseError, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
+import {
+  chooseError,
+  type Failure,
+  fromReply,
+  inDoubtFromReply,
+  notInTransaction,
+  UsageError,
+} from './errors.ts';
 import { addClient, closeHints } from './hints.ts';
 import { waitForHooks } from './hooks.ts';
+import { RunningHandlers } from './hung-handlers.ts';
 import {
   type Committed,
   resolve,
@@ -34,6 +42,15 @@ export interface ConsumerOptions extends DatabaseOptions {
   concurrency?: number;
   /** How long a handler may run before it fails and is repeated. Defaults to 20 s, or 45 s for a confirm or cancel. */
   timeoutMs?: number;
+}
+
+export interface MessageConsumerOptions extends ConsumerOptions {
+  /**
+   * Makes the handler the initiator of a global transaction, so that it can make calls, run steps and take locks, and need
+   * not enlist a database. The message takes effect exactly once in all services. `timeoutMs` is that transaction's
+   * deadline, and at most 300 s.
+   */
+  transactional?: boolean;
 }
 
 /** Its input and output are stored as JSON. Confirm and cancel must be idempotent, and are retried without limit. */
@@ -103,19 +120,30 @@ export class Synod {
   }
 
   /**
-   * Registers the handler of a topic, for `startWorkers`. It must enlist its database, also to ignore a message. What
-   * it writes there takes effect exactly once, in order per key. If it throws, the message is retried, and in the end
-   * becomes a dead letter.
+   * Registers the handler of a topic, for `startWorkers`. Unless it is `transactional`, it must enlist its database, also
+   * to ignore a message. What it writes takes effect exactly once, in order per key. If it throws, the message is retried,
+   * and in the end becomes a dead letter.
    */
   consume(
     topic: string,
+    handler: (message: Message, txn: Transaction) => unknown,
+    options: MessageConsumerOptions & { transactional: true },
+  ): void;
+  consume(
+    topic: string,
     handler: (message: Message, tx: Scope) => unknown,
-    options: ConsumerOptions = {},
+    options?: MessageConsumerOptions,
+  ): void;
+  consume(
+    topic: string,
+    handler: (message: Message, txn: Transaction) => unknown,
+    options: MessageConsumerOptions = {},
   ): void {
     this.#subscribe(
-      { topic },
+      { topic, isTransactional: options.transactional },
       options,
-      ({ messages: [message] = [] }, tx) => message && handler(message, tx),
+      // Only the overload with `transactional` promises more than a `Scope`.
+      ({ messages: [message] = [] }, tx) => message && handler(message, tx as Transaction),
     );
   }
 
@@ -130,6 +158,9 @@ export class Synod {
     handler: (messages: Message[], tx: Scope) => unknown,
     options: ConsumerOptions = {},
   ): void {
+    if ((options as MessageConsumerOptions).transactional) {
+      throw new UsageError(`the batch consumer of '${topic}' cannot be transactional; use \`consume\``);
+    }
     this.#subscribe(
       { topic, isBatch: true },
       options,
@@ -216,7 +247,11 @@ export class Synod {
   }
 
   #subscribe(
-    { isBatch = false, ...name }: Subscription['subject'] & { isBatch?: boolean },
+    {
+      isBatch = false,
+      isTransactional = false,
+      ...name
+    }: Subscription['subject'] & { isBatch?: boolean; isTransactional?: boolean },
     options: ConsumerOptions,
     handle: Subscription['handle'],
   ): void {
@@ -232,6 +267,8 @@ export class Synod {
     this.#subscriptions.push({
       subject,
       isBatch,
+      isTransactional,
+      running: new RunningHandlers(),
       handle,
       concurrency: options.concurrency ?? 4,
       timeoutMs: wholeMs(options.timeoutMs),
@@ -245,6 +282,7 @@ async function runTry<Input, Output>(
   definition: StepDefinition<Input, Output>,
   input: Input,
 ): Promise<Output> {
+  if (scope.isRecorded) throw notInTransaction('run a step');
   const request = { op: 'try', database: definition.database, step: name, input: toJson(input) };
   scope.ranStep = true;
   const { id, key } = await scope.request<{ id: string; key: string }>(request);

@@ -6,6 +6,7 @@
 import {
   causeOf,
   type DriverError,
+  HungHandlerError,
   maxCauseDepth,
   PermanentError,
   RetryableError,
@@ -39,6 +40,7 @@ export class ErrorReporter {
   /** Returns an error as the agent takes it. The agent classifies a database's codes. */
   describe(error: unknown) {
     const described = { message: summaryOf(textOf(error)), permanent: error instanceof PermanentError };
+    if (error instanceof HungHandlerError) return { ...described, timed_out: true };
     let retryable = false;
     let unsent = false;
     for (const cause of chainOf(error)) {

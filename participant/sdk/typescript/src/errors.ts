@@ -18,7 +18,10 @@ export class SynodError extends Error {
 /** The transaction, call or request has failed, and its enlisted writes are undone. */
 export class AbortedError extends SynodError {}
 
-/** The cause is a conflict or an outage, so a new transaction may succeed. */
+/**
+ * The cause is a conflict or an outage, so a new transaction may succeed. Throw it in a consumer, or make it the `cause` of
+ * another error, to retry the message without spending an attempt.
+ */
 export class RetryableError extends AbortedError {
   override status = 503;
   /** Set if Synod has aborted the transaction to resolve a deadlock, or because a pool's queue was too long. */
@@ -29,6 +32,9 @@ export class RetryableError extends AbortedError {
 export class DeadlineExceededError extends AbortedError {
   override status = 504;
 }
+
+/** A job was rejected, because its handler is still running past its timeout. Only `onError` gets this. */
+export class HungHandlerError extends DeadlineExceededError {}
 
 /**
  * The transaction used a database in two branches, and one of them could have missed the other's writes. This is a mistake
@@ -100,6 +106,14 @@ export function fromReply({ error, status, message, reason }: Failure, cause?: u
 /** Converts the reply that a barrier's local transaction is in doubt. */
 export function inDoubtFromReply({ status, message }: Failure): InDoubtError {
   return Object.assign(new InDoubtError(undefined, message), { status });
+}
+
+/** Returns the error for a handler that has tried what only a global transaction can do. */
+export function notInTransaction(action: string): UsageError {
+  return new UsageError(
+    `a plain consumer or a barrier is not part of a global transaction, and cannot ${action}; ` +
+      'declare the consumer with `transactional: true`',
+  );
 }
 
 /** Returns the name of a value's class, for an error message. */

@@ -1,7 +1,15 @@
 // For applications.
 
 export { outside } from './ambient.ts';
-export type { BarrierOptions, ConsumerOptions, Phase, Step, StepDefinition, SynodOptions } from './client.ts';
+export type {
+  BarrierOptions,
+  ConsumerOptions,
+  MessageConsumerOptions,
+  Phase,
+  Step,
+  StepDefinition,
+  SynodOptions,
+} from './client.ts';
 export { Synod } from './client.ts';
 export { declareLocalDatabase } from './connections.ts';
 export type { DatabaseOptions, Enlistable } from './database.ts';

@@ -2,13 +2,14 @@
 
 import { setTimeout as sleep } from 'node:timers/promises';
 import { type Agent, timeoutMs } from './agent.ts';
-import { findMisuse } from './ambient.ts';
+import { ambient, findMisuse } from './ambient.ts';
 import {
   afterStep,
   chooseError,
   type Failure,
   fromReply,
   InDoubtError,
+  notInTransaction,
   RetryableError,
   UsageError,
 } from './errors.ts';
@@ -74,6 +75,10 @@ async function runAttempts<T>(
   options: TransactionOptions,
   progress: Progress,
 ): Promise<Committed<T>> {
+  const context = ambient.getStore();
+  if (context?.kind === 'scope' && context.scope.isRecorded && !context.scope.hasEnded) {
+    throw notInTransaction('begin one, which would repeat with it');
+  }
   const misuse = findMisuse('`synod.transaction` was called', 'pass the `txn` on and use `txn.run`');
   if (misuse) throw misuse;
   checkNoLocalTransaction();
@@ -113,14 +118,10 @@ async function runAttempts<T>(
     const scope = new ScopeState(agent, channel, 'initiator', opening);
     progress.gtid = scope.gtid;
     try {
-      const value = await prepare(scope, () => work(new Transaction(scope, progress)), signal);
-      const visible = await commit(scope, progress);
-      await scope.runHooks('commit');
-      return { value, gtid: scope.gtid, visible };
+      return await runAttempt(scope, work, progress, signal);
     } catch (error) {
       const mayHaveCommitted = progress.outcome !== undefined;
       if (mayHaveCommitted) throw error;
-      await scope.runHooks('rollback');
       ranStep ||= scope.ranStep;
       if (maxAttempts === 1 || !(error instanceof RetryableError)) return giveUp(error);
       const overloaded = error.reason === 'overload';
@@ -130,6 +131,24 @@ async function runAttempts<T>(
       if (reply.delay_ms === undefined) return giveUp(error);
       if (reply.delay_ms > 0) await sleep(reply.delay_ms, 0, { signal });
     }
+  }
+}
+
+/** Runs the work in an initiator's scope that has just been opened, and commits or aborts its transaction. */
+export async function runAttempt<T>(
+  scope: ScopeState,
+  work: Work<T>,
+  progress: Progress,
+  signal?: AbortSignal,
+): Promise<Committed<T>> {
+  try {
+    const value = await prepare(scope, () => work(new Transaction(scope, progress)), signal);
+    const visible = await commit(scope, progress);
+    await scope.runHooks('commit');
+    return { value, gtid: scope.gtid, visible };
+  } catch (error) {
+    if (progress.outcome === undefined) await scope.runHooks('rollback');
+    throw error;
   }
 }
 

@@ -139,6 +139,8 @@ export class ScopeState {
   ranStep = false;
   /** Whether the work has returned, or has been given up. */
   hasEnded = false;
+  /** Whether the channel is a worker's, which keeps it after the scope. */
+  isJob = false;
   isReadOnly = false;
   isRollbackOnly = false;
   readonly beforeCommitHooks: (() => unknown)[] = [];
@@ -190,6 +192,11 @@ export class ScopeState {
 
   get remainingMs(): number {
     return Math.max(Math.ceil(this.#deadline - performance.now()), 1);
+  }
+
+  /** Whether this is a consumer or barrier, whose local transaction records that it has run. */
+  get isRecorded(): boolean {
+    return this.kind === 'consumer' || this.kind === 'barrier';
   }
 
   get isOpen(): boolean {
@@ -403,8 +410,7 @@ export class ScopeState {
     };
     const reply = await this.channel.exchange<Ending>(request, waitMs);
     this.ranStep = reply.ran_step ?? this.ranStep;
-    const isWorker = this.kind === 'consumer' || this.kind === 'step';
-    if (!isWorker) this.agent.release(this.channel);
+    if (!this.isJob) this.agent.release(this.channel);
     return reply;
   }
 
@@ -529,8 +535,7 @@ export class ScopeState {
           'so only a part of it would commit; await all of its promises',
       );
     }
-    const isRecorded = this.kind === 'consumer' || this.kind === 'barrier';
-    if (isRecorded && this.#branches.size === 0) {
+    if (this.isRecorded && this.#branches.size === 0) {
       throw new UsageError('a handler must enlist its database, which records it, even if it writes nothing');
     }
   }

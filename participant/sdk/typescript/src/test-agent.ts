@@ -129,6 +129,11 @@ export class MemoryChannel extends Channel {
     return { timeout_ms: timeoutMs ?? defaultHandlerTimeoutMs, lock_timeout_ms: lockTimeoutMs };
   }
 
+  /** Returns the reply that opens a transactional consumer's scope. */
+  openTransactionalJob(timeoutMs: number | undefined): Opening {
+    return this.#onBegin({ op: 'begin', deadline_ms: timeoutMs ?? defaultHandlerTimeoutMs } as Fields);
+  }
+
   #serve(request: Fields): object | Promise<object> {
     switch (request.op) {
       case 'begin':

@@ -5,11 +5,10 @@ import { internalsOf, type Synod } from './client.ts';
 import { type Enlistable, registrationOf } from './database.ts';
 import { type Failure, fromReply, UsageError } from './errors.ts';
 import { encodeMessage, type OutgoingMessage, type PublishOptions } from './publish.ts';
-import { Scope, ScopeState } from './scope.ts';
 import { standIn, standIns } from './stand-in.ts';
 import { MemoryChannel } from './test-agent.ts';
 import { createMessage, TestStandIn } from './test-databases.ts';
-import type { Job, Message, Subscription } from './workers.ts';
+import { type Job, type Message, openJobScope, runJob, type Subscription } from './workers.ts';
 
 /**
  * Makes all clients of the process work without an agent, until the result is stopped. Each scope is then a local
@@ -130,19 +129,16 @@ export class TestMode implements Disposable {
 
   async #run(synod: Synod, subscription: Subscription, job: Job): Promise<void> {
     const { agent } = internalsOf(synod);
-    const opening = MemoryChannel.openHandler(subscription.timeoutMs);
+    const channel = this.#standIn.connect(agent);
+    const opening = subscription.isTransactional
+      ? channel.openTransactionalJob(subscription.timeoutMs)
+      : MemoryChannel.openHandler(subscription.timeoutMs);
     await withoutScope(async () => {
-      const scope = new ScopeState(
-        agent,
-        this.#standIn.connect(agent),
-        job.step ? 'step' : 'consumer',
-        opening,
-      );
-      const handling = scope.run(async () => void (await subscription.handle(job, new Scope(scope))));
-      const failure = await handling.catch((error: unknown) => ({ error }));
-      const reply = await scope.endHandler(failure);
+      const scope = openJobScope(agent, channel, subscription, opening);
+      const failure = await runJob(scope, (tx) => subscription.handle(job, tx));
+      const reply = subscription.isTransactional ? undefined : await scope.endHandler(failure);
       if (failure) throw failure.error;
-      if (reply.error) throw fromReply(reply as Failure);
+      if (reply?.error) throw fromReply(reply as Failure);
     });
   }
 }

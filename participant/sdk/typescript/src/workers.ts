@@ -3,7 +3,11 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { type Agent, type Channel, pollTimeoutMs, reconnectDelayMs } from './agent.ts';
 import { withoutScope } from './ambient.ts';
-import { type Opening, Scope, ScopeState } from './scope.ts';
+import { HungHandlerError } from './errors.ts';
+import { maxHungHandlers, type RunningHandlers } from './hung-handlers.ts';
+import { runAttempt } from './initiator.ts';
+import { type Opening, Scope, ScopeState, type Thrown } from './scope.ts';
+import type { Progress } from './transaction.ts';
 
 export interface Message {
   readonly source: string;
@@ -28,7 +32,7 @@ export interface StepContext {
 }
 
 export interface Workers extends AsyncDisposable {
-  /** Lets the running handlers finish. */
+  /** Lets the running handlers finish, but waits for none beyond its timeout. */
   stop(): Promise<void>;
 }
 
@@ -52,6 +56,8 @@ interface ReceivedMessage extends Omit<Message, 'key' | 'time' | 'json'> {
 export interface Subscription {
   subject: { topic?: string; step?: string; database?: string };
   isBatch: boolean;
+  isTransactional: boolean;
+  running: RunningHandlers;
   concurrency: number;
   timeoutMs: number | undefined;
   handle(job: Job, scope: Scope): unknown;
@@ -81,6 +87,7 @@ class Worker {
   readonly #agent: Agent;
   readonly #subscription: Subscription;
   readonly #running: Promise<void>;
+  readonly #stopping = Promise.withResolvers<void>();
   #isStopping = false;
   #channel: Channel | undefined;
 
@@ -92,13 +99,20 @@ class Worker {
 
   stop(): Promise<void> {
     this.#isStopping = true;
+    this.#stopping.resolve();
     this.#channel?.stopPolling();
     return this.#running;
   }
 
   async #run(reportsOutages: boolean): Promise<void> {
-    const { subject, isBatch, timeoutMs } = this.#subscription;
-    const request = { op: 'subscribe', ...subject, batch: isBatch || undefined, timeout_ms: timeoutMs };
+    const { subject, isBatch, isTransactional, timeoutMs } = this.#subscription;
+    const request = {
+      op: 'subscribe',
+      ...subject,
+      batch: isBatch || undefined,
+      transactional: isTransactional || undefined,
+      timeout_ms: timeoutMs,
+    };
     let isReported = !reportsOutages;
     while (!this.#isStopping) {
       try {
@@ -119,18 +133,63 @@ class Worker {
   async #serve(channel: Channel): Promise<void> {
     this.#channel = channel;
     while (!this.#isStopping) {
-      let reply = await channel.request<JobReply>({ op: 'next' }, pollTimeoutMs);
-      while (reply.messages || reply.step) reply = await this.#handle(channel, reply);
+      let reply: JobReply | undefined = await channel.request<JobReply>({ op: 'next' }, pollTimeoutMs);
+      while (reply?.messages || reply?.step) reply = await this.#handle(channel, reply);
     }
   }
 
-  /** Returns the reply to `end`, which may have the next job. */
-  async #handle(channel: Channel, reply: JobReply): Promise<JobReply> {
+  /** Returns the reply to `end`, if that may have the next job. */
+  async #handle(channel: Channel, reply: JobReply): Promise<JobReply | undefined> {
     const job = { messages: reply.messages?.map(decodeMessage), step: reply.step };
-    const scope = new ScopeState(this.#agent, channel, job.step ? 'step' : 'consumer', reply);
-    const handling = scope.run(async () => void (await this.#subscription.handle(job, new Scope(scope))));
-    const failure = await handling.catch((error: unknown) => ({ error }));
-    if (failure) this.#agent.onError(failure.error);
-    return (await scope.endHandler(failure, { wantsJob: !this.#isStopping })) as JobReply;
+    const { running, handle } = this.#subscription;
+    const scope = openJobScope(this.#agent, channel, this.#subscription, reply);
+    const work = (tx: Scope) => running.run(identitiesOf(job), scope, () => handle(job, tx));
+    try {
+      const failure = await runJob(scope, work);
+      if (failure) this.#agent.onError(failure.error);
+      if (scope.kind === 'initiator') return undefined;
+      return (await scope.endHandler(failure, { wantsJob: !this.#isStopping })) as JobReply;
+    } finally {
+      await this.#waitIfTooManyHang(scope);
+    }
   }
+
+  async #waitIfTooManyHang(scope: ScopeState): Promise<void> {
+    const completion = this.#subscription.running.leaveBehind(scope);
+    if (!completion) return;
+    const message =
+      `a handler of ${JSON.stringify(this.#subscription.subject)} is still running after its timeout, and so are ` +
+      `${maxHungHandlers} others, so its worker is not replaced; give their blocking calls a timeout, and restart the process`;
+    this.#agent.onError(new HungHandlerError(message));
+    await Promise.race([completion, this.#stopping.promise]);
+  }
+}
+
+export function openJobScope(
+  agent: Agent,
+  channel: Channel,
+  { subject, isTransactional }: Subscription,
+  opening: Opening,
+): ScopeState {
+  const topicKind = isTransactional ? 'initiator' : 'consumer';
+  const scope = new ScopeState(agent, channel, subject.step === undefined ? topicKind : 'step', opening);
+  scope.isJob = true;
+  return scope;
+}
+
+/** Runs a handler and commits, or returns its failure. This ends only an initiator's scope. */
+export async function runJob(scope: ScopeState, work: (tx: Scope) => unknown): Promise<Thrown | undefined> {
+  const progress: Progress = { gtid: scope.gtid };
+  try {
+    if (scope.kind === 'initiator') await runAttempt(scope, work, progress);
+    else await scope.run(() => work(new Scope(scope)));
+    return undefined;
+  } catch (error) {
+    progress.outcome ??= 'aborted';
+    return { error };
+  }
+}
+
+function identitiesOf({ messages = [], step }: Job): string[] {
+  return step ? [step.key] : messages.map(({ source, id }) => JSON.stringify([source, id]));
 }

@@ -324,6 +324,31 @@ test('a message has a delay and headers', async (t) => {
   assert.ok(new Date() >= deliverAt);
 });
 
+test('a handler changes its database and calls a service in one transaction', async (t) => {
+  const synod = new Synod({ address: postgres.agent });
+  const payments = express().use(middleware({ joins: ['DELETE /holds/:id'] }));
+  payments.delete(
+    '/holds/:id',
+    join(synod, (_request: Request, response: Response) => void response.end()),
+  );
+  const paymentsUrl = await listen(t, payments);
+  synod.consume(
+    'holds.expired',
+    async (message, txn) => {
+      const hold = message.json() as { id: string; item: string };
+      const db = await txn.enlist(pool);
+      await db.query('UPDATE stock SET available = available + 1 WHERE item = $1', [hold.item]);
+      await txn.fetch(`${paymentsUrl}/holds/${hold.id}`, { method: 'DELETE' });
+    },
+    { transactional: true },
+  );
+  const workers = await synod.startWorkers();
+  t.after(() => workers.stop().then(() => synod.close()));
+
+  await publish(pool, 'holds.expired', { id: 'A1', item: 'bolt' });
+  await waitUntil(async () => (await stock()) === 11);
+});
+
 test('many messages are published and consumed at once', async (t) => {
   const synod = new Synod({ address: postgres.agent });
   await pool.query('CREATE TABLE invoices (order_id TEXT)');

@@ -106,6 +106,36 @@ async function listen(t: TestContext, listener: RequestListener): Promise<string
 }
 
 const cases: Record<string, (world: World) => Promise<void>> = {
+  async 'a transactional handler is an initiator'({
+    synod,
+    store,
+    insert,
+    numbers,
+    startWorkers,
+    runHandlers,
+  }) {
+    const topic = `expired-${randomUUID()}`;
+    const events: unknown[] = [];
+    const refund = synod.step(topic, {
+      try: (amount: number) => amount,
+      confirm: () => events.push('confirmed'),
+      cancel: ignore,
+    });
+    synod.consume(
+      topic,
+      async (message, txn) => {
+        await txn.lock(topic);
+        await insert(txn, await refund(txn, Number(message.json())));
+        txn.afterCommit(() => events.push(txn.outcome));
+      },
+      { transactional: true },
+    );
+    await startWorkers();
+    await synod.transaction((txn) => store.publish(txn, topic, 1));
+    await runHandlers(() => events.length === 2);
+    assert.deepEqual([await numbers(), events.sort()], [[1], ['committed', 'confirmed']]);
+  },
+
   async 'only a success commits and runs its hooks'({ synod, insert, numbers }) {
     const hooks: number[] = [];
     const work = (n: number, end: (txn: Transaction) => unknown) => async (txn: Transaction) => {
@@ -452,6 +482,18 @@ test('a batch is consumed in one local transaction', async (t) => {
   assert.deepEqual(await numbers(), [1, 2]);
   await assert.rejects(mode.consumeBatch(synod, []), /exactly one topic/);
   await assert.rejects(mode.consumeBatch(synod, batch('singles', 1, 2)), /one message at a time/);
+});
+
+test('a plain handler that needs a transaction is told the option', async (t) => {
+  const mode = startTestMode();
+  const { synod } = await createWorld(t, await openSqlite(), mode);
+  const step = synod.step('pay', { try: ignore, cancel: ignore });
+  synod.consume('nesting', () => synod.transaction(ignore));
+  synod.consume('stepping', (_, tx) => step(tx as Transaction, 1));
+  await assert.rejects(mode.consume(synod, 'nesting'), /`transactional: true`/);
+  await assert.rejects(mode.consume(synod, 'stepping'), /`transactional: true`/);
+  const options = { concurrency: 1, transactional: true };
+  assert.throws(() => synod.consumeBatch('batches', ignore, options), /cannot be transactional/);
 });
 
 test('a mock is passed through, but a pool that is not registered is not', async (t) => {
