@@ -312,10 +312,26 @@ public abstract class Operations implements Step<String, Void> {
             Transaction.current().orElseThrow().lock(op.path("lock").asText());
         }
         if (op.has("note")) note(op.path("note").asText(), "");
+        if (op.has("hang")) {
+            note(op.path("hang").asText(), System.getenv("LISTEN"));
+            Thread.sleep(Long.MAX_VALUE);
+        }
+        if (op.has("probe")) probe();
+        if (op.has("nest")) initiate(op.path("nest"), TransactionOptions.DEFAULTS);
         if (op.has("sleep")) Thread.sleep(op.path("sleep").asLong());
         if (op.has("fail") && (attempt == 1 || op.path("fail").asText().equals("permanent"))) {
             throw new IOException("the work failed");
         }
+    }
+
+    private static void probe() throws IOException {
+        var request = (HttpURLConnection)
+                URI.create(System.getenv("PEER") + "/probe").toURL().openConnection();
+        request.setRequestMethod("POST");
+        int status = request.getResponseCode();
+        request.disconnect();
+        if (status != 200)
+            throw new IOException("the work failed", new RetryableException("the peer is unavailable", null));
     }
 
     private void executeOn(String target, String database, String sql) throws SQLException {

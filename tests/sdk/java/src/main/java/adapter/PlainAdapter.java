@@ -7,6 +7,7 @@ import com.sun.net.httpserver.HttpServer;
 import example.synod.Committed;
 import example.synod.IncomingCall;
 import example.synod.JoinMode;
+import example.synod.Message;
 import example.synod.OutgoingCall;
 import example.synod.RegisteredPool;
 import example.synod.Synod;
@@ -42,6 +43,7 @@ import java.util.List;
 import java.util.concurrent.Executor;
 import java.util.concurrent.Executors;
 import java.util.concurrent.ForkJoinPool;
+import javax.sql.DataSource;
 
 /** The adapter without Spring: JDBC, the JDK's HTTP server and client, and with {@code grpc-DRIVER} also grpc-java. */
 public final class PlainAdapter extends Operations {
@@ -62,14 +64,12 @@ public final class PlainAdapter extends Operations {
         }
         System.setOut(System.err);
         PlainAdapter adapter = new PlainAdapter();
-        adapter.synod.consume(
-                "events",
-                adapter.databases.get("a"),
-                4,
-                Duration.ofSeconds(21),
-                message -> adapter.work(JSON.readTree(message.body()), message.attempt()));
-        adapter.synod.consumeBatch(
-                "batches", adapter.databases.get("a"), 4, Duration.ofSeconds(21), adapter::consumeBatch);
+        DataSource database = adapter.databases.get("a");
+        Message.Handler handler = message -> adapter.work(JSON.readTree(message.body()), message.attempt());
+        adapter.synod.consume("events", database, 4, Duration.ofSeconds(21), handler);
+        adapter.synod.consume("transactions", database, 4, Duration.ofSeconds(21), true, handler);
+        adapter.synod.consume("hanging", database, 1, Duration.ofSeconds(1), handler);
+        adapter.synod.consumeBatch("batches", database, 4, Duration.ofSeconds(21), adapter::consumeBatch);
         adapter.synod.startWorkers();
         if (INTEGRATION[0].equals("grpc")) Bank.serve(adapter);
         URI address = URI.create("http://" + System.getenv("LISTEN"));

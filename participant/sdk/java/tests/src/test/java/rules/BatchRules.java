@@ -32,6 +32,7 @@ import java.util.Random;
 import java.util.UUID;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.CountDownLatch;
 import java.util.stream.IntStream;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
@@ -39,7 +40,7 @@ import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.io.TempDir;
 import org.springframework.jdbc.core.JdbcTemplate;
 
-/** Batch consumers, {@code publishMany}, the requests of a worker, and the hints that follow a publish. */
+/** Batch consumers, {@code publishMany}, the requests of a worker, hung handlers, and the hints that follow a publish. */
 abstract class BatchRules {
     private static final String HOSTILE = "'\"\\'); -- %s :name ? $1 \\u0000 \n\t é 😀";
 
@@ -99,6 +100,53 @@ abstract class BatchRules {
         assertThat(applied.call()).isEqualTo(expected);
         assertThat(failedSizes).endsWith(1);
         assertThat(failedSizes.get(0)).isGreaterThan(1);
+    }
+
+    @Test
+    void hungHandlersLeaveTheirWorkersAndConnectionsToOtherMessages() throws Exception {
+        var release = new CountDownLatch(1);
+        List<String> handled = new CopyOnWriteArrayList<>();
+        synod.consume(topic, pool, 1, Duration.ofMillis(500), message -> {
+            pool.enlist();
+            handled.add(text(message.key()));
+            if (!text(message.key()).equals("healthy")) release.await();
+        });
+        synod.startWorkers();
+        try {
+            for (String key : List.of("1", "2", "3", "healthy")) {
+                publishLocally(synod, List.of(new Event(topic, key, "")));
+                waitUntil(() -> handled.contains(key));
+            }
+            synod.close();
+            assertThat(handled).startsWith("1", "2", "3").containsOnlyOnce("1", "2", "3");
+        } finally {
+            release.countDown();
+        }
+    }
+
+    @Test
+    void workersAreReplacedOnlyUpToTheLimit() throws Exception {
+        int limit = 32;
+        int concurrency = 16;
+        var release = new CountDownLatch(1);
+        synod.consume(topic, pool, concurrency, Duration.ofMillis(500), message -> {
+            received.add(message);
+            release.await();
+        });
+        synod.startWorkers();
+        try {
+            publishLocally(
+                    synod,
+                    IntStream.range(0, 60)
+                            .mapToObj(key -> new Event(topic, "key " + key, ""))
+                            .toList());
+            waitUntil(() -> received.size() >= limit + concurrency);
+            Thread.sleep(1_500);
+            assertThat(received).hasSize(limit + concurrency);
+        } finally {
+            release.countDown();
+        }
+        waitUntil(() -> received.size() > limit + concurrency);
     }
 
     @Test

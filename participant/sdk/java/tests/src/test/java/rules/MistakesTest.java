@@ -40,6 +40,7 @@ import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.test.annotation.DirtiesContext;
 import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
+import org.springframework.web.bind.annotation.DeleteMapping;
 import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RestController;
@@ -59,6 +60,7 @@ class MistakesTest {
     static final String READ = "SELECT available FROM stock WHERE sku = 'bolt'";
     static final String WRITE = "UPDATE stock SET available = ? WHERE sku = 'bolt'";
     static final List<String> TENANTS = new CopyOnWriteArrayList<>();
+    static final List<String> RELEASED_HOLDS = new CopyOnWriteArrayList<>();
 
     @RegisterExtension
     static TestAgent agent = new TestAgent(URL);
@@ -116,6 +118,12 @@ class MistakesTest {
         void reserveWithKey(@PathVariable String sku) {
             Transaction.current().orElseThrow().independentBy(sku);
             db.update(SELL, sku);
+        }
+
+        @DeleteMapping("/holds/{sku}")
+        @SynodJoin
+        void deleteHold(@PathVariable String sku) {
+            Transaction.current().orElseThrow().afterCommit(() -> RELEASED_HOLDS.add(sku));
         }
 
         @PostMapping("/refusal")
@@ -228,6 +236,18 @@ class MistakesTest {
         @SynodListener(value = "reminders", concurrency = 2, timeout = "60s")
         void remind(Message message) {
             TENANTS.add(message.headers().get("tenant"));
+        }
+
+        @Transactional
+        void expireHold(String sku) {
+            outbox.publish(new Event("holds.expired", sku, '"' + sku + '"'));
+        }
+
+        @SynodListener(value = "holds.expired", transactional = true)
+        @Transactional
+        void releaseHold(String sku) {
+            db.update("UPDATE stock SET available = available + 1 WHERE sku = ?", sku);
+            inventory.delete().uri("/holds/{sku}", sku).retrieve().toBodilessEntity();
         }
     }
 
@@ -472,6 +492,13 @@ class MistakesTest {
         orders.remindLater("A1", Duration.ofSeconds(1));
         await().atMost(Duration.ofSeconds(60)).until(() -> TENANTS.contains("acme"));
         assertThat(Instant.now()).isAfter(start.plusSeconds(1));
+    }
+
+    @Test
+    void listenerChangesItsDatabaseAndCallsAServiceInOneTransaction() {
+        orders.expireHold("bolt");
+        await().atMost(Duration.ofSeconds(60)).until(() -> RELEASED_HOLDS.contains("bolt"));
+        await().atMost(Duration.ofSeconds(60)).until(() -> db.queryForObject(READ, Integer.class) == 11);
     }
 
     private static void post(String path) {

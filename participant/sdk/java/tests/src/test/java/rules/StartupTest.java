@@ -195,6 +195,11 @@ class StartupTest {
         void consume(String message) {}
     }
 
+    static class TransactionalBatchListener {
+        @SynodListener(value = "topic", batch = true, transactional = true)
+        void consume(List<String> messages) {}
+    }
+
     static class BatchListenerWithoutAList {
         @SynodListener(value = "topic", batch = true)
         void consume(String message) {}
@@ -207,6 +212,7 @@ class StartupTest {
         assertRejected(runner.withBean(LeavingRoute.class), "would leave the transaction");
         assertRejected(runner.withBean(EarlyReturn.class), "the asynchronous method");
         assertRejected(runner.withBean(InitiatingListener.class), "on the listener");
+        assertRejected(runner.withBean(TransactionalBatchListener.class), "remove batch or transactional");
         assertRejected(runner.withBean(BatchListenerWithoutAList.class), "make its parameter a List");
     }
 

@@ -14,7 +14,9 @@ import static org.mockito.Mockito.when;
 import com.zaxxer.hikari.HikariDataSource;
 import example.synod.Event;
 import example.synod.RegisteredPool;
+import example.synod.RetryableException;
 import example.synod.Synod;
+import example.synod.Transaction;
 import example.synod.TransactionOptions;
 import example.synod.Work;
 import example.synod.spring.Outbox;
@@ -25,6 +27,7 @@ import java.io.IOException;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.UUID;
 import javax.sql.DataSource;
@@ -104,6 +107,32 @@ class TestModeTest {
             assertThat(log()).containsExactly("committed");
             assertThat(mode.published()).map(Event::body).containsExactly("committed");
             assertThatThrownBy(() -> synod.transaction(this::log)).hasMessageContaining("call enlist");
+        }
+
+        @Test
+        void transactionalHandlerIsAnInitiatorThatIsNotRepeated(TestMode mode) {
+            List<Transaction> transactions = new ArrayList<>();
+            synod.consume("expired", pool, 1, null, true, message -> {
+                Transaction transaction = Transaction.current().orElseThrow();
+                transactions.add(transaction);
+                transaction.lock("one");
+                write(pool.enlist(), new String(message.body(), UTF_8));
+            });
+            mode.abortNextCommit();
+            assertThatThrownBy(() -> mode.consume(synod, new Event("expired", null, "aborted")))
+                    .isInstanceOf(RetryableException.class);
+            mode.consume(synod, new Event("expired", null, "committed"));
+            assertThat(log()).containsExactly("committed");
+            assertThat(transactions)
+                    .map(Transaction::outcome)
+                    .containsExactly(Transaction.Outcome.ABORTED, Transaction.Outcome.COMMITTED);
+        }
+
+        @Test
+        void plainHandlerThatBeginsATransactionIsToldTheOption(TestMode mode) {
+            synod.consume("plain", pool, 1, message -> synod.transaction(() -> null));
+            assertThatThrownBy(() -> mode.consume(synod, new Event("plain", null, "")))
+                    .hasMessageContaining("transactional = true");
         }
 
         @Test

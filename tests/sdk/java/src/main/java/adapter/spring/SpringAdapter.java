@@ -193,6 +193,16 @@ public class SpringAdapter {
             operations.work(Operations.JSON.readTree(message.body()), message.attempt());
         }
 
+        @SynodListener(value = "transactions", transactional = true, timeout = "21s")
+        void consumeInTransaction(Message message) throws Exception {
+            consume(message);
+        }
+
+        @SynodListener(value = "hanging", concurrency = 1, timeout = "1s")
+        void consumeBriefly(Message message) throws Exception {
+            consume(message);
+        }
+
         @SynodListener(value = "batches", batch = true, timeout = "21s")
         void consumeBatch(List<Message> messages) throws Exception {
             operations.consumeBatch(messages);

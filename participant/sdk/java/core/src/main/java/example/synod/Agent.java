@@ -24,7 +24,7 @@ import javax.net.ssl.SSLSocket;
 
 /** A pool of channels to one agent, or to any of several. */
 final class Agent {
-    private static final int VERSION = 5;
+    private static final int VERSION = 6;
     private static final int MAX_IDLE_CHANNELS = 32;
     private static final long RESOLVE_TIMEOUT_MS = 30_000;
     private static final long RESOLVE_DELAY_MS = 100;

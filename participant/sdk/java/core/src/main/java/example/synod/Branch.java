@@ -8,6 +8,8 @@ import java.sql.Savepoint;
 import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.locks.ReentrantLock;
+import java.util.function.BooleanSupplier;
 
 /** A scope's connection from one pool. It is borrowed and enlisted as late as possible. */
 final class Branch {
@@ -39,8 +41,12 @@ final class Branch {
     /** The proof that the end script has run, or null. */
     String receipt;
 
+    /** Keeps {@link #abandon} and {@link #release} apart, which run on different threads. */
+    private final ReentrantLock releasing = new ReentrantLock();
+
+    private boolean isAbandoned;
     private SlotQueue.Slot slot;
-    private Connection connection;
+    private volatile Connection connection;
     private SchemaSelector schemas;
     private State state = State.IDLE;
     /** Null until the branch is enlisted. */
@@ -198,17 +204,42 @@ final class Branch {
 
     /** Returns the connection to its pool after rolling back any open transaction, or destroys it. */
     void release() {
-        try (Connection released = connection) {
-            if (released == null) return;
-            boolean hasScriptFailed = isEnlisted() && runner.hasFailed();
-            if (hasScriptFailed || !restore()) pool.adapter.destroy(released);
-        } catch (SQLException | RuntimeException error) {
-            Synod.LOG.log(Level.DEBUG, "cannot close a connection", error);
+        releasing.lock();
+        try {
+            if (connection != null && !isAbandoned) closeConnection(this::prepareForReuse);
         } finally {
             connection = null;
             if (slot != null) pool.slots.release(slot);
             slot = null;
+            releasing.unlock();
         }
+    }
+
+    /** Destroys the connection of a hung handler from another thread, and frees its slot. */
+    void abandon() {
+        releasing.lock();
+        try {
+            if (connection == null) return;
+            isAbandoned = true;
+            closeConnection(() -> false);
+            if (slot != null) pool.slots.release(slot);
+            slot = null;
+        } finally {
+            releasing.unlock();
+        }
+    }
+
+    private void closeConnection(BooleanSupplier isReusable) {
+        try (Connection released = connection) {
+            if (!isReusable.getAsBoolean()) pool.adapter.destroy(released);
+        } catch (SQLException | RuntimeException error) {
+            Synod.LOG.log(Level.DEBUG, "cannot close a connection", error);
+        }
+    }
+
+    private boolean prepareForReuse() {
+        boolean hasScriptFailed = isEnlisted() && runner.hasFailed();
+        return !hasScriptFailed && restore();
     }
 
     private boolean restore() {

@@ -105,6 +105,7 @@ abstract class Channel {
         String ownMessage = code == null ? null : seen.ownMessageOf(error);
         if (ownMessage != null) described.put("own_message", summaryOf(ownMessage));
         described.put("permanent", permanent);
+        if (error instanceof HungHandlers.StillRunningException) described.put("timed_out", true);
         described.put("code", code);
         described.putAll(names);
         if (shown instanceof RetryableException own && RetryableException.OVERLOAD.equals(own.reason())) {

@@ -41,6 +41,11 @@ final class Initiator {
     /** Opens the scope of an attempt. Only a route that was called without a transaction has another mode than required. */
     void begin(Scope scope, JoinMode mode) {
         scope.open(() -> sendWithBackoff(() -> mode.addTo(beginRequest(scope))));
+        adopt(scope);
+    }
+
+    /** Makes an open scope the latest attempt. A transactional consumer's job opens one without {@code begin}. */
+    void adopt(Scope scope) {
         scope.isRetry = attempts > 0;
         attempts++;
         scope.initiator = this;

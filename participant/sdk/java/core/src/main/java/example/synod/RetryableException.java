@@ -4,7 +4,10 @@ package example.synod;
 public class RetryableException extends AbortedException {
     static final String OVERLOAD = "overload";
 
-    /** Creates one, which lets a transaction with several attempts run again. The cause may be null. */
+    /**
+     * Creates one, which lets a transaction with several attempts run again. If a consumer throws it, also as the cause
+     * of another exception, its message spends no attempt. The cause may be null.
+     */
     public RetryableException(String message, Throwable cause) {
         this(message, null, cause);
     }

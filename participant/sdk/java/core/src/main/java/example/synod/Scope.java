@@ -10,6 +10,7 @@ import java.util.IdentityHashMap;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
@@ -23,7 +24,10 @@ import java.util.function.Supplier;
  * Only a framework's integration needs this class; applications use {@link Transaction}.
  */
 public final class Scope {
-    /** What opened a scope. A step's is a confirm or cancel, and has no local transaction. */
+    /**
+     * What opened a scope. A step's is a confirm or cancel, and has no local transaction. That of a transactional consumer
+     * is an initiator's.
+     */
     public enum Kind {
         INITIATOR,
         CALLEE,
@@ -94,6 +98,9 @@ public final class Scope {
     Request deferredEnd;
 
     private final Kind kind;
+    /** Whether the channel is a worker's, which keeps it after the scope. */
+    private final boolean isJob;
+
     private final Thread owner = Thread.currentThread();
     private final ScopeListener.Completion completion;
     /** Restores the thread's submitter, and the transaction of a test or callback that was set aside for this scope. */
@@ -120,7 +127,17 @@ public final class Scope {
     /** Describes why a branch could not begin. The work may wrap or replace that error. */
     private Map<String, Object> enlistFailure;
 
+    /** The error to report if a job's deadline passes now, because it is waiting for a connection. */
+    private volatile Map<String, Object> stall;
+
     Scope(Synod synod, Kind kind, String name, Map<String, String> traceHeaders) {
+        this(synod, kind, name, traceHeaders, false);
+    }
+
+    Scope(Synod synod, Kind kind, String name, Map<String, String> traceHeaders, boolean isJob) {
+        if (kind == Kind.INITIATOR && current() != null && current().gtid == null) {
+            throw current().reject(notInTransaction("begin one, which would repeat with it"));
+        }
         if (current() != null) {
             throw current()
                     .reject("a transaction or handler was started inside another; call its work directly to make it "
@@ -128,6 +145,7 @@ public final class Scope {
         }
         this.synod = synod;
         this.kind = kind;
+        this.isJob = isJob;
         this.traceHeaders = traceHeaders;
         StandIn standIn = StandIn.current();
         Runnable resumeTest = standIn == null ? () -> {} : standIn.beforeScope();
@@ -143,7 +161,9 @@ public final class Scope {
         try {
             synod.framework.beforeScope();
             thread.checkNoLocalTransaction();
-            this.completion = synod.listener.beforeScope(kind, name, traceHeaders);
+            // A transactional consumer continues its message's trace, like any other.
+            Kind observedKind = isJob && kind == Kind.INITIATOR ? Kind.CONSUMER : kind;
+            this.completion = synod.listener.beforeScope(observedKind, name, traceHeaders);
         } catch (RuntimeException | Error error) {
             resumeThread.run();
             throw error;
@@ -321,35 +341,43 @@ public final class Scope {
     }
 
     /**
-     * Runs a step that precedes the branch's work, and gives a message back to the agent if the deadline passes first.
-     * A pool may wait for much longer, and the agent would count that as a timeout of the handler.
+     * Runs a step that precedes the branch's work. A pool may wait beyond the deadline, and that outage must not count as
+     * a timeout of a job's handler.
      */
     <T> T reportingStall(Work<T, SQLException> step) throws SQLException {
-        if (kind != Kind.CONSUMER) return step.run();
-        long timeoutMs = Math.max(remainingMs(), 1);
-        Map<String, Object> stall = Map.of("message", "no connection was ready", "enlist_timeout_ms", timeoutMs);
-        Runnable report = () -> new Thread(() -> abandon(stall), "synod-stall").start();
-        Future<?> timer = Timers.schedule(report, timeoutMs);
+        if (!isJob) return step.run();
+        stall = Map.of("message", "no connection was ready", "enlist_timeout_ms", Math.max(remainingMs(), 1));
         try {
             return step.run();
         } finally {
-            timer.cancel(false);
             if (remainingMs() <= 0) enlistFailure = stall;
+            stall = null;
         }
     }
 
-    /** Sends {@code end} for a blocked handler. Its worker subscribes again once that has returned. */
-    private void abandon(Map<String, Object> error) {
+    boolean isWaitingForConnection() {
+        return stall != null;
+    }
+
+    /** Ends the scope of a hung handler from another thread, and frees its connections for other scopes. */
+    void abandon() {
+        Map<String, Object> timeout =
+                Map.of("message", "the handler is still running after its timeout", "timed_out", true);
+        Map<String, Object> error = Objects.requireNonNullElse(stall, timeout);
         requesting.lock();
         try {
             if (hasEnded) return;
-            channel.exchange(new Request("end").with("error", error), Channel.TIMEOUT_MS);
-            channel.close();
+            if (failure == null) failure = expiry(null);
+            channel.exchange(
+                    new Request("end").with("error", error).with("branches", enlistments.report()), Channel.TIMEOUT_MS);
         } catch (AgentLostException lost) {
-            channel.close();
+            // The agent takes that for a failure too.
         } finally {
+            channel.close();
             requesting.unlock();
         }
+        // A scope that has failed gets no further branches.
+        branches.values().forEach(Branch::abandon);
     }
 
     /** Returns null unless the scope runs in test mode. */
@@ -382,6 +410,10 @@ public final class Scope {
     boolean holdsConnection(RegisteredPool pool) {
         Branch branch = branches.get(pool);
         return branch != null && branch.holdsConnection();
+    }
+
+    boolean hasEnded() {
+        return hasEnded;
     }
 
     boolean isOpen() {
@@ -618,8 +650,7 @@ public final class Scope {
             channel.close();
             return concludeWithoutReply(interruption);
         }
-        boolean belongsToWorker = kind == Kind.CONSUMER || kind == Kind.STEP;
-        if (!belongsToWorker) synod.agent.release(channel);
+        if (!isJob) synod.agent.release(channel);
         ranStep = ending.get("ran_step").asBoolean(ranStep);
         String error = ending.get("error").asString();
         if (error.equals("in_doubt") && gtid == null) {
@@ -694,6 +725,12 @@ public final class Scope {
         } catch (InDoubtException error) {
             return error;
         }
+    }
+
+    /** Returns the message for a handler that has tried what only a global transaction can do. */
+    static String notInTransaction(String action) {
+        return "a plain consumer or a barrier is not part of a global transaction, and cannot " + action
+                + "; declare the consumer with transactional = true";
     }
 
     static AbortedException requestedRollback() {

@@ -316,7 +316,25 @@ public final class Synod implements AutoCloseable {
     /** Registers a handler that may run for {@code timeout}, or if that is null for the default of 20 s. */
     public void consume(
             String topic, DataSource dataSource, int concurrency, Duration timeout, Message.Handler handler) {
-        subscribeToTopic(topic, dataSource, false, concurrency, timeout, messages -> handler.handle(messages.get(0)));
+        consume(topic, dataSource, concurrency, timeout, false, handler);
+    }
+
+    /**
+     * Registers a handler that may be the initiator of a global transaction.
+     *
+     * @param transactional whether the handler runs in one, so that it can make calls, run steps, take locks and use any
+     *     registered pool. The message then takes effect exactly once in all services. {@code timeout} is that
+     *     transaction's deadline, and at most 300 s.
+     */
+    public void consume(
+            String topic,
+            DataSource dataSource,
+            int concurrency,
+            Duration timeout,
+            boolean transactional,
+            Message.Handler handler) {
+        Worker.Mode mode = transactional ? Worker.Mode.TRANSACTIONAL : Worker.Mode.SINGLE;
+        subscribeToTopic(topic, dataSource, mode, concurrency, timeout, messages -> handler.handle(messages.get(0)));
     }
 
     /**
@@ -331,7 +349,7 @@ public final class Synod implements AutoCloseable {
     /** Registers a batch handler that may run for {@code timeout} with one message, or if that is null for 20 s. */
     public void consumeBatch(
             String topic, DataSource dataSource, int concurrency, Duration timeout, Message.BatchHandler handler) {
-        subscribeToTopic(topic, dataSource, true, concurrency, timeout, handler);
+        subscribeToTopic(topic, dataSource, Worker.Mode.BATCH, concurrency, timeout, handler);
     }
 
     /** Registers a step's confirm and cancel for {@link #startWorkers}, and returns what runs its try. */
@@ -343,7 +361,7 @@ public final class Synod implements AutoCloseable {
         }
         String database = step.database() == null ? null : RegisteredPool.of(step.database()).database;
         subscribe(new Worker.Subscription(
-                "step", name, database, null, false, step.concurrency(), step.timeout(), reply -> {
+                Worker.Mode.STEP, name, database, null, step.concurrency(), step.timeout(), reply -> {
                     Reply job = reply.get("step");
                     var context = new Step.Context(
                             job.get("id").asString(), job.get("key").asString());
@@ -357,8 +375,8 @@ public final class Synod implements AutoCloseable {
                 }));
         return input -> {
             if (Transaction.current().isEmpty()) {
-                throw new UsageException("the step '" + name + "' was run without a global transaction; "
-                        + "begin one, or publish a message if this is a handler");
+                if (Scope.current() != null) throw Scope.current().reject(Scope.notInTransaction("run a step"));
+                throw new UsageException("the step '" + name + "' was run without a global transaction; begin one");
             }
             Scope scope = Scope.current();
             try {
@@ -468,20 +486,20 @@ public final class Synod implements AutoCloseable {
                 workers.add(new Worker(this, subscription, number));
             }
         }
-        workers.forEach(Thread::start);
+        Worker.startAll(workers);
         for (Worker worker : workers) worker.started.await();
     }
 
     /**
-     * Waits for the running handlers, stops the workers, waits up to 30 s for the after-commit hooks of routes, and
-     * closes the idle connections. The instance stays usable.
+     * Waits for the running handlers until their timeouts, stops the workers, waits up to 30 s for the after-commit hooks
+     * of routes, and closes the idle connections. The instance stays usable.
      */
     @Override
     public synchronized void close() {
         try {
             if (workers != null) {
                 workers.forEach(Worker::requestStop);
-                for (Worker worker : workers) worker.join();
+                for (Worker worker : workers) worker.awaitStop();
             }
             hookRunner.drain();
         } catch (InterruptedException interrupt) {
@@ -508,15 +526,16 @@ public final class Synod implements AutoCloseable {
     private void subscribeToTopic(
             String topic,
             DataSource dataSource,
-            boolean isBatch,
+            Worker.Mode mode,
             int concurrency,
             Duration timeout,
             Message.BatchHandler handler) {
         if (disabledBy != null) return;
-        RegisteredPool recorder = RegisteredPool.of(dataSource);
+        RegisteredPool pool = RegisteredPool.of(dataSource);
+        // The agent records a transactional consumer's message itself.
+        RegisteredPool recorder = mode == Worker.Mode.TRANSACTIONAL ? null : pool;
         Worker.JobHandler decoding = reply -> handler.handle(Worker.messagesOf(reply));
-        subscribe(new Worker.Subscription(
-                "topic", topic, recorder.database, recorder, isBatch, concurrency, timeout, decoding));
+        subscribe(new Worker.Subscription(mode, topic, pool.database, recorder, concurrency, timeout, decoding));
     }
 
     private synchronized void subscribe(Worker.Subscription added) {

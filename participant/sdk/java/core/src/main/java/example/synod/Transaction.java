@@ -33,7 +33,7 @@ public final class Transaction {
         this.scope = scope;
     }
 
-    /** Returns this thread's transaction. A consumer, a barrier or a step's try has none. */
+    /** Returns this thread's transaction. A plain consumer, a barrier or a step's try has none. */
     public static Optional<Transaction> current() {
         return Optional.ofNullable(Scope.current())
                 .filter(scope -> scope.gtid != null)

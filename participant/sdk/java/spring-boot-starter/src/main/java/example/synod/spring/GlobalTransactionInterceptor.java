@@ -87,8 +87,9 @@ final class GlobalTransactionInterceptor implements MethodInterceptor {
         if (Scope.current() == null) return initiate(invocation, method, type, attribute);
         Scope scope = Scope.current();
         if (Transaction.current().isEmpty()) {
-            throw scope.reject("a consumer or barrier called the @SynodTransactional " + method
-                    + "; publish a message instead, or use Synod.outside to let it commit alone");
+            throw scope.reject("a plain consumer or a barrier called the @SynodTransactional " + method
+                    + "; declare the consumer with @SynodListener(transactional = true), "
+                    + "or use Synod.outside to let it commit alone");
         }
         return participate(invocation, scope, attribute);
     }

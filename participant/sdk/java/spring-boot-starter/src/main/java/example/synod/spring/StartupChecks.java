@@ -93,15 +93,21 @@ record StartupChecks(ConfigurableListableBeanFactory beans) {
         if (joins) checkCallee(type, method);
         if (listens) {
             reject(method.getParameterCount() != 1, "the listener " + method, "give it exactly one parameter");
-            boolean isBatch = AnnotatedElementUtils.findMergedAnnotation(method, SynodListener.class)
-                    .batch();
+            SynodListener listener = AnnotatedElementUtils.findMergedAnnotation(method, SynodListener.class);
             boolean takesList = method.getGenericParameterTypes()[0] instanceof ParameterizedType parameter
                     && parameter.getRawType() == List.class;
             reject(
-                    isBatch && !takesList,
+                    listener.batch() && !takesList,
                     "the batch listener " + method,
                     "make its parameter a List<Message>, or a List of the type of the bodies");
-            reject(initiates, "@SynodTransactional on the listener " + method, "remove it, and publish a message");
+            reject(
+                    listener.batch() && listener.transactional(),
+                    "a transactional batch listener, such as " + method,
+                    "remove batch or transactional");
+            reject(
+                    initiates,
+                    "@SynodTransactional on the listener " + method,
+                    "replace it with @SynodListener(transactional = true)");
         }
     }
 

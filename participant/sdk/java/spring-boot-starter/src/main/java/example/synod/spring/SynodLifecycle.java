@@ -91,6 +91,7 @@ final class SynodLifecycle implements SmartInitializingSingleton, SmartLifecycle
                     source,
                     listener.concurrency(),
                     timeout,
+                    listener.transactional(),
                     message -> invoke(name, target, invocable, convert(message, parameter)));
         }
     }

@@ -27,6 +27,13 @@ public @interface SynodListener {
      */
     boolean batch() default false;
 
+    /**
+     * Whether the method is the initiator of a global transaction, so that it can make calls, run steps, take locks and use
+     * any data source. The message then takes effect exactly once in all services. {@link #timeout} is that transaction's
+     * deadline, and at most 300 s. It cannot be combined with {@link #batch}.
+     */
+    boolean transactional() default false;
+
     /** The name of the data source's bean, or its name in dynamic-datasource, unless it is the primary one. */
     String dataSource() default "";
 

@@ -86,7 +86,7 @@ final class MemorySession implements StandIn.Session {
         return switch (request.text("op")) {
             case "begin" -> onBegin(request);
             case "join" -> onJoin(request);
-            case "subscribe" -> openHandler(request);
+            case "subscribe" -> onSubscribe(request);
             case "barrier" -> onBarrier(request);
             case "branch" -> onBranch(request);
             case "pool_wait" -> Map.of("delay_ms", LOCK_TIMEOUT_MS);
@@ -120,6 +120,13 @@ final class MemorySession implements StandIn.Session {
     public synchronized void close() {
         if (gtid != null) memory.callerGtids.remove(gtid);
         completeBranches(false);
+    }
+
+    /** Returns the reply to {@code next}, without its job. */
+    private Map<String, Object> onSubscribe(Fields request) {
+        if (!request.is("transactional", true)) return openHandler(request);
+        long deadlineMs = request.number("timeout_ms", DEFAULT_HANDLER_TIMEOUT_MS);
+        return onBegin(new Fields(Map.of("op", "begin", "deadline_ms", deadlineMs)));
     }
 
     private Map<String, Object> onBegin(Fields request) {
