@@ -8,6 +8,7 @@ pub mod dev;
 mod escapes;
 pub mod faults;
 pub mod grpc;
+mod handlers;
 pub mod logins;
 pub mod messages;
 pub mod outages;
@@ -21,6 +22,7 @@ pub mod sql;
 pub mod standby;
 pub mod support;
 mod tap;
+pub mod transactional_consumers;
 pub mod tutorial;
 pub mod wire;
 pub mod worker;
@@ -69,6 +71,7 @@ macro_rules! sdk_tests {
                 $($crate::faults::check_each_point(&mut world, $crate::faults::Party::$party).await;)*
                 $crate::faults::check_at_random(&mut world, 5).await;
                 $crate::messages::check_under_kills(&mut world).await;
+                $crate::transactional_consumers::check_faults_around_the_commit(&mut world).await;
                 $crate::faults::check_rows_are_freed(&mut world).await;
                 $crate::faults::check_rollout(&mut world).await;
                 $crate::outages::check_end_of_drain(&mut world).await;

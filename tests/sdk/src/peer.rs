@@ -1,5 +1,6 @@
 //! The other side of an adapter's requests: a service with the Rust library, a provider of steps, and faulty servers.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use axum::body::Body;
@@ -26,6 +27,8 @@ pub(crate) struct Peer {
     notes: Arc<Mutex<Vec<String>>>,
     /// While it is locked for writing, notes get no response.
     pub(crate) hold: Arc<RwLock<()>>,
+    /// Decides the status of `/probe` and `/intermittent/join`.
+    is_available: Arc<AtomicBool>,
 }
 
 impl Peer {
@@ -43,10 +46,13 @@ impl Peer {
             callee,
             notes: Arc::default(),
             hold: Arc::default(),
+            is_available: Arc::new(AtomicBool::new(true)),
         };
         let routes = Router::new()
             .route("/rust/join", post(join))
+            .route("/intermittent/join", post(probe))
             .route_layer(peer.participant.axum_layer())
+            .route("/probe", post(probe))
             .route("/note/{event}", post(note))
             .route(
                 "/unavailable/join",
@@ -74,6 +80,10 @@ impl Peer {
         Ok(())
     }
 
+    pub(crate) fn set_available(&self, is_available: bool) {
+        self.is_available.store(is_available, Ordering::Relaxed);
+    }
+
     pub(crate) fn clear_notes(&self) {
         self.notes.lock().unwrap().clear();
     }
@@ -96,6 +106,13 @@ async fn join(
     Json(body): Json<Value>,
 ) -> Result<(), synod::Error> {
     peer.insert(&txn, body["ops"][0]["orm"].as_str().unwrap()).await
+}
+
+async fn probe(State(peer): State<Peer>) -> StatusCode {
+    match peer.is_available.load(Ordering::Relaxed) {
+        true => StatusCode::OK,
+        false => StatusCode::SERVICE_UNAVAILABLE,
+    }
 }
 
 async fn note(State(peer): State<Peer>, Path(event): Path<String>, body: String) {

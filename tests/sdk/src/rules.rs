@@ -10,9 +10,11 @@ use synod_processes::process::Signal;
 use crate::sql::Sql;
 use crate::tap::Point;
 use crate::world::HeldTransaction;
-use crate::{Adapter, Engine, World, calls, escapes, outages, round_trips, safety};
+use crate::{
+    Adapter, Engine, World, calls, escapes, handlers, outages, round_trips, safety, transactional_consumers,
+};
 
-pub const RULE_COUNT: u32 = 25;
+pub const RULE_COUNT: u32 = 28;
 
 pub(crate) fn insert(database: &str, id: &str) -> Value {
     json!({ "sql": format!("INSERT INTO ledger VALUES ('{id}')"), "database": database })
@@ -217,6 +219,9 @@ pub async fn check_rule(world: &World, rule: u32) {
         23 => escapes::check_savepoints(world).await,
         24 => escapes::check_locks(world).await,
         25 => escapes::check_public_errors(world).await,
+        26 => handlers::check_hung_handlers(world).await,
+        27 => handlers::check_retryable_errors(world).await,
+        28 => transactional_consumers::check_rule(world).await,
         _ => safety::check_rule(world, rule).await,
     }
 }
@@ -250,7 +255,7 @@ async fn handlers_have_their_own_timeouts(world: &World) {
     let cancel = json!({ "id": id, "phase": "cancel", "input": 1, "ops": [], "output": 1 });
     assert_eq!(world.post(0, "barrier", &cancel).await["outcome"], "committed");
     eventually("the agent has received each handler's timeout", async || {
-        (world.taps[0].handler_timeouts() == [21_000, 22_000, 23_000].into()).then_some(())
+        (world.taps[0].handler_timeouts() == [1_000, 21_000, 22_000, 23_000].into()).then_some(())
     })
     .await;
 }

@@ -18,6 +18,10 @@ use crate::wire::Wire;
 pub(crate) enum Point {
     Request(&'static str),
     Reply(&'static str),
+    /// The `end` with which a transactional consumer commits.
+    JobCommitRequest,
+    /// The reply to that.
+    JobCommitReply,
 }
 
 /// Forwards the line when `()` is sent, and cuts the connection when it is dropped.
@@ -114,8 +118,9 @@ impl Tap {
 
     async fn forward(self, mut app: Wire, agent: PathBuf) -> io::Result<()> {
         let mut agent = Wire::new(UnixStream::connect(agent).await?);
-        // The lines of workers are not points.
+        // Of the lines of workers, only those of a transactional consumer's commit are points.
         let mut is_worker = false;
+        let mut is_transactional = false;
         loop {
             let mut request = tokio::select! {
                 request = app.read() => request?,
@@ -129,14 +134,22 @@ impl Tap {
                 request["version"] = version.into();
             }
             is_worker |= request["op"] == "subscribe";
+            is_transactional |= request["transactional"] == true;
             if is_worker || request["op"] == "barrier" {
                 self.handler_timeouts
                     .lock()
                     .unwrap()
                     .extend(request["timeout_ms"].as_u64());
             }
-            let is_request = |point| !is_worker && matches!(point, Point::Request(op) if request["op"] == op);
-            let is_reply = |point| !is_worker && matches!(point, Point::Reply(op) if request["op"] == op);
+            let commits_job = is_transactional && request["op"] == "end" && request["error"].is_null();
+            let is_request = |point| match point {
+                Point::Request(op) => !is_worker && request["op"] == op,
+                _ => commits_job && point == Point::JobCommitRequest,
+            };
+            let is_reply = |point| match point {
+                Point::Reply(op) => !is_worker && request["op"] == op,
+                _ => commits_job && point == Point::JobCommitReply,
+            };
             self.pass(is_request).await?;
             if let Some(reply) = self.take_replacement(&request, is_request) {
                 app.write(&reply.to_string()).await?;

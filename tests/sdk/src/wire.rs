@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::UnixStream;
 
 /// The version of the protocol that the harness implements.
-pub const VERSION: u32 = 5;
+pub const VERSION: u32 = 6;
 
 /// Earlier versions do not number their requests.
 const FIRST_NUMBERED_VERSION: u32 = 2;

@@ -22,10 +22,12 @@ use std::panic::AssertUnwindSafe;
 use futures::FutureExt as _;
 use synod_processes::process::{binary, command};
 use synod_sdk_tests::faults::{self, Party};
-use synod_sdk_tests::{Adapter, Engine, World, deadlocks, messages, outages, round_trips, rules};
+use synod_sdk_tests::{
+    Adapter, Engine, World, deadlocks, messages, outages, round_trips, rules, transactional_consumers,
+};
 
 /// The ways in which `sdk_adapter` can be broken, each with the rule that it violates.
-const DEFECTS: [(u32, &str); 44] = [
+const DEFECTS: [(u32, &str); 47] = [
     (1, "flushes-elsewhere"),
     (1, "takes-another-result"),
     (1, "omits-branch"),
@@ -70,6 +72,9 @@ const DEFECTS: [(u32, &str); 44] = [
     (23, "keeps-undone-calls"),
     (24, "hides-snapshot"),
     (25, "shows-internal-text"),
+    (26, "repeats-hung-handler"),
+    (27, "hides-retryable"),
+    (28, "nests-in-handler"),
 ];
 
 fn adapter(engine: Engine) -> Adapter {
@@ -130,6 +135,20 @@ async fn messages_take_effect_once_and_in_order_under_kills_on_postgres() {
 #[ignore = "needs PostgreSQL and MariaDB"]
 async fn messages_take_effect_once_and_in_order_under_kills_on_mysql() {
     messages::check_under_kills(&mut World::start(adapter(mysql())).await).await;
+}
+
+#[tokio::test]
+#[ignore = "harness"]
+async fn transactional_handlers_take_effect_once_under_faults_on_postgres() {
+    let mut world = World::start(adapter(Engine::Postgres)).await;
+    transactional_consumers::check_faults_around_the_commit(&mut world).await;
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn transactional_handlers_take_effect_once_under_faults_on_mysql() {
+    let mut world = World::start(adapter(mysql())).await;
+    transactional_consumers::check_faults_around_the_commit(&mut world).await;
 }
 
 #[tokio::test]

@@ -29,6 +29,11 @@ type Result<T> = std::result::Result<T, Value>;
 /// setting of the session would reach other clients through a pooler.
 const BEGIN: &str = "BEGIN READ ONLY";
 
+/// How long after its timeout a handler is given up.
+const HANG_DELAY: Duration = Duration::from_millis(250);
+
+/// The ids of the messages whose handlers never return.
+static HUNG_MESSAGES: std::sync::Mutex<Vec<Value>> = std::sync::Mutex::new(Vec::new());
 static FIRST_AGENT: AtomicUsize = AtomicUsize::new(0);
 /// The connections of each pool that branches may take. One more is reserved for other work.
 static POOLS: [Semaphore; 2] = [const { Semaphore::const_new(2) }; 2];
@@ -83,6 +88,16 @@ async fn note(event: &str, body: &Value) -> Result<()> {
         .post(format!("{}/note/{event}", var("PEER").unwrap()))
         .body(text(body).to_owned());
     request.send().await.map(drop).map_err(lost)
+}
+
+async fn probe() -> Result<()> {
+    let request = HTTP.post(format!("{}/probe", var("PEER").unwrap()));
+    match request.send().await.map_err(lost)?.status().is_success() {
+        true => Ok(()),
+        false => {
+            Err(json!({ "message": "the peer is unavailable", "retryable": !has_defect("hides-retryable") }))
+        }
+    }
 }
 
 async fn connect(database: &str) -> Result<Sql> {
@@ -234,6 +249,8 @@ struct Scope {
     is_rollback_only: bool,
     /// Whether a successful `end` asks for the next job.
     is_worker: bool,
+    /// Whether the work is in the operation `hang`.
+    is_hung: bool,
     /// Set if the scope must fail even if its work succeeds.
     misuse: Option<Value>,
     ran_step: bool,
@@ -286,6 +303,7 @@ impl Scope {
             status: 200,
             is_rollback_only: false,
             is_worker: request["op"] == "subscribe",
+            is_hung: false,
             misuse: None,
             ran_step: false,
         };
@@ -449,6 +467,19 @@ impl Scope {
                 true => self.work(ops, attempt).await?,
                 false => drop(transact(&json!({ "ops": ops })).await?),
             }
+        } else if let Some(ops) = is("nest") {
+            if !has_defect("nests-in-handler") {
+                return Err(failure(
+                    "a plain consumer cannot begin a transaction; make it transactional",
+                ));
+            }
+            transact(&json!({ "ops": ops })).await?;
+        } else if let Some(event) = is("hang") {
+            self.is_hung = true;
+            note(text(event), &var("LISTEN").unwrap().into()).await?;
+            std::future::pending::<()>().await;
+        } else if is("probe").is_some() {
+            probe().await?;
         } else if is("call").is_some() {
             self.call(op).await?;
         } else if let Some(key) = is("independent") {
@@ -654,7 +685,7 @@ impl Scope {
             "branches": reports,
             "undone": std::mem::take(&mut self.undone),
             "hooks": !self.hooks.is_empty(),
-            "next": self.is_worker && error.is_none(),
+            "next": self.is_worker && !self.is_initiator && error.is_none(),
         });
         match (self.request(&request).await, error) {
             (Err(lost), Some(earlier)) if lost["is_lost"] == true && !earlier["error"].is_null() => {
@@ -723,6 +754,11 @@ async fn attempt(scope: &mut Scope, body: &Value) -> Result<bool> {
     let worked = timeout(limit, scope.work(&body["ops"], 0))
         .await
         .unwrap_or_else(|_| Err(failure("cancelled")));
+    conclude(scope, worked).await
+}
+
+/// Commits or aborts an initiator's scope, and runs its hooks. Returns whether its writes are visible.
+async fn conclude(scope: &mut Scope, worked: Result<()>) -> Result<bool> {
     let ended = tokio::select! {
         biased;
         () = INTERRUPT.notified() => return Err(match has_defect("reports-interruption") {
@@ -954,13 +990,22 @@ async fn barrier(body: &Value) -> Result<Value> {
 }
 
 async fn work_on(kind: &str, name: &str, timeout_ms: u64) -> Result<()> {
-    let subscribe = json!({ "op": "subscribe", "database": "a", kind: name, "timeout_ms": timeout_ms, "batch": name == "batches" });
+    let is_transactional = name == "transactions";
+    let subscribe = json!({
+        "op": "subscribe",
+        "database": "a",
+        kind: name,
+        "timeout_ms": timeout_ms,
+        "batch": name == "batches",
+        "transactional": is_transactional,
+    });
     let mut scope = Scope::open(&subscribe).await?;
+    scope.is_initiator = is_transactional;
     loop {
         let job = scope.opening.clone();
         scope.opened_at = Instant::now();
         let handled = if let Some(messages) = job["messages"].as_array() {
-            handle_messages(&mut scope, messages).await
+            handle_until_timeout(&mut scope, messages).await
         } else if let Some(step) = job.get("step") {
             note(
                 text(&step["phase"]),
@@ -971,8 +1016,35 @@ async fn work_on(kind: &str, name: &str, timeout_ms: u64) -> Result<()> {
             scope.opening = scope.request(&json!({ "op": "next" })).await?;
             continue;
         };
-        scope.opening = scope.end(handled).await?;
+        if let Err(error) = &handled {
+            eprintln!("a handler of {name} failed: {error}");
+        }
+        if is_transactional {
+            // The message's own retries follow an abort, and the next request notices a lost connection.
+            _ = conclude(&mut scope, handled).await;
+            scope.hooks.clear();
+            scope.opening = Value::Null;
+        } else {
+            scope.opening = scope.end(handled).await?;
+        }
     }
+}
+
+/// Dropping a future stops any handler. One that was in the operation `hang` stands for a thread that is still running.
+async fn handle_until_timeout(scope: &mut Scope, messages: &[Value]) -> Result<()> {
+    let timed_out = |message: &str| json!({ "message": message, "timed_out": true });
+    let is_hung = |message: &Value| HUNG_MESSAGES.lock().unwrap().contains(&message["id"]);
+    if messages.iter().any(is_hung) && !has_defect("repeats-hung-handler") {
+        return Err(timed_out(
+            "the handler of an earlier attempt is still running in this process; give its blocking calls a timeout",
+        ));
+    }
+    let limit = Duration::from_millis(scope.opening["timeout_ms"].as_u64().unwrap()) + HANG_DELAY;
+    let handled = timeout(limit, handle_messages(scope, messages)).await;
+    if std::mem::take(&mut scope.is_hung) {
+        HUNG_MESSAGES.lock().unwrap().push(messages[0]["id"].clone());
+    }
+    handled.unwrap_or_else(|_| Err(timed_out("the handler is still running after its timeout")))
 }
 
 async fn handle_messages(scope: &mut Scope, messages: &[Value]) -> Result<()> {
@@ -1006,9 +1078,11 @@ async fn main() {
     let subjects = [
         ("topic", "events", 21_000),
         ("topic", "batches", 21_000),
+        ("topic", "transactions", 21_000),
         ("step", "payment", 22_000),
     ];
-    for (kind, name, timeout_ms) in subjects.repeat(2) {
+    let hanging = ("topic", "hanging", 1_000);
+    for (kind, name, timeout_ms) in subjects.repeat(2).into_iter().chain([hanging]) {
         tokio::spawn(async move {
             while work_on(kind, name, timeout_ms).await.is_err() {
                 sleep(Duration::from_millis(100)).await;
