@@ -297,7 +297,8 @@ async fn t39_transactional_handler_takes_effect_once_despite_a_failure_and_a_dup
     let inbox = Inbox::builder(&shop, "shipping").handle_in_transaction(TOPIC, async move |message, txn| {
         let mut tx = txn.begin(&stock).await?;
         let shipped = tx.get_for_update("effects", "a").await?.unwrap_or_default();
-        tx.put("effects", "a", [&shipped[..], &message.body].concat()).await?;
+        tx.put("effects", "a", [&shipped[..], &message.body].concat())
+            .await?;
         tx.end();
         match (&message.body[..], message.attempt) {
             (b"2", 1) => Err("after the write".into()),

@@ -219,6 +219,18 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
     })
     .await;
     assert_eq!(cli.change("inbox discard 7", 0).await.0, "discarded message 7\n");
+
+    for source in ["north", "south"] {
+        intake.accept(vec![message(source, 1_000)]).await;
+    }
+    eventually("there are two more dead letters", async || {
+        (dead_letters().await.len() == 2).then_some(())
+    })
+    .await;
+    cli.change("inbox discard --all", 2).await;
+    let (discarded, _) = cli.change("inbox discard --all --consumer ledger", 0).await;
+    assert!(discarded.starts_with("discarded 2 "), "{discarded}");
+    assert_eq!(cli.rows("inbox list", "messages").await, [Value::Null; 0]);
     assert_eq!(applied_count.load(Ordering::SeqCst), 2);
 }
 

@@ -2,6 +2,7 @@
 //! `README.md` specifies the adapter.
 
 pub mod application;
+pub mod backlog;
 mod calls;
 pub mod deadlocks;
 pub mod dev;

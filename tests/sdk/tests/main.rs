@@ -23,7 +23,8 @@ use futures::FutureExt as _;
 use synod_processes::process::{binary, command};
 use synod_sdk_tests::faults::{self, Party};
 use synod_sdk_tests::{
-    Adapter, Engine, World, deadlocks, messages, outages, round_trips, rules, transactional_consumers,
+    Adapter, Engine, World, backlog, deadlocks, messages, outages, round_trips, rules,
+    transactional_consumers,
 };
 
 /// The ways in which `sdk_adapter` can be broken, each with the rule that it violates.
@@ -149,6 +150,12 @@ async fn transactional_handlers_take_effect_once_under_faults_on_postgres() {
 async fn transactional_handlers_take_effect_once_under_faults_on_mysql() {
     let mut world = World::start(adapter(mysql())).await;
     transactional_consumers::check_faults_around_the_commit(&mut world).await;
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn t39_ten_thousand_messages_take_effect_once_and_in_order_under_faults() {
+    backlog::check_under_faults(&mut World::start(adapter(Engine::Postgres)).await, 10_000).await;
 }
 
 #[tokio::test]

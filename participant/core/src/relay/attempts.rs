@@ -65,7 +65,8 @@ impl FailureHistory {
 
     /// Returns whether a message's failure is probably that of a dependency. Failures before `since` are ignored.
     fn suggests_outage(&self, sequence: Sequence, since: Timestamp) -> bool {
-        let is_evidence = |&(other, failed_at): &(Sequence, Timestamp)| other != sequence && failed_at >= since;
+        let is_evidence =
+            |&(other, failed_at): &(Sequence, Timestamp)| other != sequence && failed_at >= since;
         match self.failed.get(&sequence) {
             Some(previous) if previous.success_count < self.success_count => false,
             Some(previous) if previous.is_suspect => self.latest_unsuspected.iter().any(is_evidence),

@@ -40,7 +40,9 @@ impl Database {
     pub(super) async fn on(server: &PrivateServer) -> Self {
         let database = Self::unbound(server).await;
         database.store.identity(Some(CLUSTER_ID)).await.unwrap();
-        database.store.set_coordinator_link(CoordinatorLink::always_complete());
+        database
+            .store
+            .set_coordinator_link(CoordinatorLink::always_complete());
         database
     }
 

@@ -323,13 +323,15 @@ async fn audit(shop: &ShopDeployment, responses: &Responses) {
         .map(|order| (order.id.clone(), order.cents))
         .collect();
     let mut orders = shop.connect("orders").await;
-    let select = sqlx::query_scalar::<_, String>("SELECT id FROM orders WHERE status = 'expired' ORDER BY id");
+    let select =
+        sqlx::query_scalar::<_, String>("SELECT id FROM orders WHERE status = 'expired' ORDER BY id");
     assert_eq!(select.fetch_all(&mut orders).await.unwrap(), expired, "expired");
     let select = sqlx::query_as::<_, (String, String, i32)>(
         "SELECT id, sku, quantity FROM orders WHERE status <> 'expired' ORDER BY id",
     );
     assert_eq!(select.fetch_all(&mut orders).await.unwrap(), items, "orders");
-    let select = sqlx::query_as::<_, (String, i64)>("SELECT id, cents FROM orders WHERE status = 'paid' ORDER BY id");
+    let select =
+        sqlx::query_as::<_, (String, i64)>("SELECT id, cents FROM orders WHERE status = 'paid' ORDER BY id");
     assert_eq!(select.fetch_all(&mut orders).await.unwrap(), amounts, "amounts");
     let select = sqlx::query_as::<_, (String, String, i32)>(
         "SELECT order_id, sku, quantity FROM shipments ORDER BY 1",
@@ -368,7 +370,9 @@ async fn audit(shop: &ShopDeployment, responses: &Responses) {
     }
     assert_eq!(captures, amounts, "captures");
     assert!(
-        sold_out.iter().all(|order| order.payment == Payment::Never || voided.contains(&order.id)),
+        sold_out
+            .iter()
+            .all(|order| order.payment == Payment::Never || voided.contains(&order.id)),
         "{sold_out:?}, {voided:?}"
     );
 

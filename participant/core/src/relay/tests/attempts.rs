@@ -40,7 +40,12 @@ fn t37_rejections_are_free_while_several_keys_fail_and_none_succeeds() {
         "2 retried 3/3",
         "it has failed both before and after a success"
     );
-    assert_eq!(reject(&mut driver, 1), "1 retried 2/3");
+    assert_eq!(reject(&mut driver, 1), "1 retried 3/3", "both are suspect");
+
+    assert_eq!(reject(&mut driver, 4), "4 retried 2/3", "a further key fails");
+    for sequence in [1, 2, 1] {
+        assert_eq!(reject(&mut driver, sequence), format!("{sequence} retried 2/3"));
+    }
 }
 
 #[test]
