@@ -128,6 +128,7 @@ fn results_are_validated_and_bounded() {
             delivered_count: 0,
             kind,
             reason,
+            is_timeout: false,
         });
         vec![v1::RunResult { index: 0, error }]
     };

@@ -731,6 +731,7 @@ pub(crate) fn deliver_response() -> impl Strategy<Value = DeliverResponse> {
     ];
     let error =
         (kind, text(), 0..2000_usize).prop_map(|(kind, text, count)| SendError::new(kind, text).after(count));
+    let error = prop_oneof![error, text().prop_map(SendError::timed_out)];
     let result = (0..2000_usize, option::of(error)).prop_map(|(index, error)| RunResult {
         index,
         result: error.map_or(Ok(()), Err),

@@ -5,7 +5,7 @@ mod completions;
 
 use super::*;
 use SendErrorKind::{Interrupted, Permanent, Rejected, Unavailable};
-use alloc::string::ToString;
+use alloc::string::{String, ToString};
 use alloc::{format, vec};
 use synod_proto::ids::Sequence;
 

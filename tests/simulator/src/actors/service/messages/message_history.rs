@@ -74,8 +74,8 @@ pub struct MessageHistory {
     pub committed_before_rollback: BTreeSet<String>,
     /// The messages whose handlers ran since the last check.
     pub(super) handled: Vec<String>,
-    /// The transactions that handlers have begun, each with its message.
-    pub handler_transactions: BTreeMap<Gtid, String>,
+    /// The transactions that handlers have begun, each with its inbox's database and its message.
+    pub handler_transactions: BTreeMap<Gtid, (ResourceId, String)>,
     /// The messages that transactional handlers have acknowledged since the last check, each with its inbox's database.
     pub(super) acknowledged: Vec<(ResourceId, String)>,
     /// Branches that were still prepared when a message was released, and so must never commit. Each has its database, and what

@@ -291,7 +291,7 @@ impl Messaging {
             let rows = databases.branches(inbox).into_iter();
             let applied = rows.filter(|branch| databases.state(inbox, *branch) == Some(RowState::Committed));
             for branch in applied {
-                if history.handler_transactions.get(&branch.gtid) == Some(&id) {
+                if history.handler_transactions.get(&branch.gtid) == Some(&(inbox, id.clone())) {
                     history.expect_complete(databases, branch.gtid, &what);
                 }
             }

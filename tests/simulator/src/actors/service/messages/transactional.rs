@@ -46,7 +46,7 @@ impl Messaging {
         let scope = SimScope::begun(process, cluster_id, gtid, gtid.began_at().plus(DEADLINE_MS));
         self.history()
             .handler_transactions
-            .insert(gtid, delivery.id.clone());
+            .insert(gtid, (self.setup.resource, delivery.id.clone()));
         let committed = async {
             let is_new = self.record(&scope, delivery).await?;
             if is_new {
