@@ -50,7 +50,10 @@ impl Peer {
         };
         let routes = Router::new()
             .route("/rust/join", post(join))
-            .route("/intermittent/join", post(probe))
+            .route(
+                "/intermittent/join",
+                post(async |peer, _: IncomingCall| probe(peer).await),
+            )
             .route_layer(peer.participant.axum_layer())
             .route("/probe", post(probe))
             .route("/note/{event}", post(note))

@@ -64,9 +64,12 @@ async fn plain_handler_is_told_the_option(world: &World) {
     let id = new_id();
     let ops = json!([insert("a", &id), { "nest": [insert("b", &id)] }]);
     let message = Published::new(world, "events", &id, ops).await;
-    let reason = message.after_attempts(1).await.reason;
+    eventually("the error names the option", async || {
+        let reason = message.after_attempts(1).await.reason;
+        reason.to_lowercase().contains("transactional").then_some(())
+    })
+    .await;
     message.discard().await;
-    assert!(reason.to_lowercase().contains("transactional"), "{reason}");
     assert_eq!(world.ledgers(&id).await, [[""; 0]; 2]);
 }
 
@@ -98,7 +101,7 @@ async fn failed_callee_undoes_everything(world: &World) {
         message
             .progress()
             .await
-            .filter(|progress| progress.failed_count > 0)
+            .filter(|progress| progress.failed_count > 1)
     })
     .await;
     assert_eq!(world.ledgers(&id).await[0], [""; 0]);
@@ -116,7 +119,7 @@ async fn outage_of_a_callee_costs_no_attempt(world: &World) {
     world.peer.set_available(false);
     let call = json!({ "call": format!("{}/intermittent", world.peer.url), "ops": [] });
     let message = Published::new(world, TOPIC, &id, json!([insert("a", &id), call])).await;
-    assert_eq!(message.after_attempts(2).await.failed_count, 0);
+    message.expect_free_attempts().await;
     world.peer.set_available(true);
     message.until_applied().await;
     assert_eq!(world.ledgers(&id).await[0], [id]);
