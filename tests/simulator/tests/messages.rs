@@ -46,7 +46,7 @@ fn all_messages_are_delivered_without_faults() {
 /// makes these seeds miss one, choose others from the statistics of `cargo sim --seed N`.
 #[test]
 fn h7_h8_h17_h18_messages_take_effect_once_under_faults() {
-    let runs = [1, 11, 13].map(|seed| counts(&spec(seed)).1);
+    let runs = [2, 4, 5].map(|seed| counts(&spec(seed)).1);
     for point in [
         "dead letter forced",
         "duplicate detected by the inbox",
@@ -57,6 +57,9 @@ fn h7_h8_h17_h18_messages_take_effect_once_under_faults() {
         "run arrived late",
         "sender restored from a backup",
         "results named a reused sequence number",
+        "completion woke a relay",
+        "duplicate of a transactional handler",
+        "handled message waited for its transaction",
     ] {
         assert!(
             runs.iter().any(|count| count(point) > 0),
