@@ -74,8 +74,11 @@ impl Messaging {
             return Err(SendError::unavailable("its transaction is incomplete"));
         }
         self.count("message applied in a transaction");
-        let acknowledged = (self.setup.resource, delivery.id.clone());
-        self.history().acknowledged.push(acknowledged);
+        // A forced message may have an earlier transaction, whose row is pruned.
+        if !delivery.is_forced {
+            let acknowledged = (self.setup.resource, delivery.id.clone());
+            self.history().acknowledged.push(acknowledged);
+        }
         is_new
     }
 
