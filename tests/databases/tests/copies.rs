@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use synod::outbox::OutboxStore;
 use synod::outbox::{Consumer, Message, Outbox, Queue, sink_fn};
-use synod::resource::{BranchContext, ResourceManager};
+use synod::resource::{BranchContext, CoordinatorLink, ResourceManager};
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod::stores::redb::RedbDatabase;
@@ -223,6 +223,8 @@ async fn delivers(database: impl OutboxStore, addresses: &str, limit: Duration) 
     let participant = builder.connect_lazy().unwrap();
     // This fails if another coordinator has responded already, and the application may ignore that.
     _ = participant.attach(database.clone()).await;
+    // The branch below stands for a local transaction, whose API differs between the stores.
+    database.set_coordinator_link(CoordinatorLink::always_complete());
     let outbox = Outbox::builder(&database).consumer(Consumer::new("billing", sink).topic("sold"));
     let outbox = outbox.open().await.unwrap();
     let context = BranchContext {

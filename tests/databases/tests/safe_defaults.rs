@@ -6,7 +6,7 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as _};
 use synod::outbox::OutboxStore;
 use synod::outbox::{Admin, Consumer, Message, Outbox, sink_fn};
-use synod::resource::{Connection, ResourceManager};
+use synod::resource::{Connection, CoordinatorLink, ResourceManager};
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
@@ -49,6 +49,7 @@ pub(crate) async fn warnings(work: impl Future) -> String {
 /// tables that have a single row.
 async fn commit_and_relay<S: OutboxStore>(store: &S) {
     store.identity(Some(CLUSTER_ID)).await.unwrap();
+    store.set_coordinator_link(CoordinatorLink::always_complete());
     let consumer = Consumer::new("nobody", sink_fn(async |_| Ok(()))).topic("orders");
     let outbox = Outbox::builder(store).consumer(consumer).open().await.unwrap();
     let context = branch(Duration::from_secs(60));

@@ -6,7 +6,7 @@ use sqlx::Connection as _;
 use synod::BoxError;
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::resource::{FinishResult, ResourceManager as _};
+use synod::resource::{CoordinatorLink, FinishResult, ResourceManager as _};
 use synod::stores::postgres::PostgresOptions;
 use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, command};
@@ -95,6 +95,7 @@ async fn grants_that_the_errors_name_are_documented_and_sufficient() -> Result<(
     let store = PostgresOptions::default().schema("fresh").open(&url).await?;
     store.identity(Some(CLUSTER_ID)).await?;
     store.location().await?;
+    store.set_coordinator_link(CoordinatorLink::always_complete());
 
     let inbox = Inbox::builder(&store, "billing").handle("sold", async |_, mut tx| {
         sqlx::query(SELL).execute(&mut *tx).await?;

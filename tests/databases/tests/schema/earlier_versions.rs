@@ -109,7 +109,9 @@ async fn j9_pending_messages_of_each_earlier_version_are_delivered_on_mysql() {
 /// Two names have applied messages before the upgrade, and a third has subscribed, so stopping one would be an outage. Returns
 /// the database's URL.
 async fn check_earlier_names<S: InboxStore>(server: &PrivateServer, open: impl AsyncFn(&str) -> S) -> String {
-    let url = create_with_messages(server, next_version(server.url()) - 2).await;
+    // The last versions without the table of acceptances.
+    let version = if server.url().starts_with("postgres") { 5 } else { 3 };
+    let url = create_with_messages(server, version).await;
     let applied = ["web", "worker"].map(|name| {
         format!(
             "INSERT INTO synod_inbox (consumer, topic, source, id, digest, is_timed, message_time, retained_since) \

@@ -122,13 +122,15 @@ async fn operator_requeues_and_discards_dead_letters() {
 /// Requeues all dead letters at once.
 async fn check_bulk_commands(service: &str, receiver: &MessageService, sender: &mut MessageService) {
     for key in ["c", "d"] {
+        // Two keys that fail at the same time would look like an outage.
         sender.send(key, &format!("poison-{key}")).await;
+        eventually("another dead letter", async || {
+            let letters = rows_of("list", service, &DEAD).await;
+            let mut letters = letters.as_array()?.iter();
+            letters.any(|letter| letter["key"] == key).then_some(())
+        })
+        .await;
     }
-    eventually("two dead letters", async || {
-        let letters = rows_of("list", service, &DEAD).await;
-        (letters.as_array().map(Vec::len) == Some(2)).then_some(())
-    })
-    .await;
     let (code, _, stderr) = outbox("requeue", service, &[&["--all"], &AUDIT_ARGS[..]].concat()).await;
     assert_eq!(code, Some(2), "the consumer is required: {stderr}");
     receiver.accept_poison(true).await;
