@@ -75,8 +75,11 @@ func (r *runningHandlers) countHung(change int) int {
 
 func refusalAfter(earlier *scope) error {
 	// Neither the loss of the earlier attempt's agent nor an outage of its database is the message's fault.
-	if earlier.remaining() > 0 || earlier.stall.Load() != nil {
+	if earlier.remaining() > 0 {
 		return retryable(stillRunning)
+	}
+	if earlier.stall.Load() != nil {
+		return retryable(stillRunning + ", because its pool provided no connection in time")
 	}
 	return errHung
 }

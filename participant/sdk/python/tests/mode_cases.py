@@ -50,7 +50,7 @@ def stub(status):
     """Return a client for a stub, which votes only if the request carries a transaction."""
 
     def respond(request):
-        return httpx.Response(status, headers=vote(request.headers) if status < 300 else {})
+        return httpx.Response(status, headers=vote(request.headers, method=request.method) if status < 300 else {})
 
     return httpx.Client(base_url="http://stub", transport=synod.httpx.Transport(httpx.MockTransport(respond)))
 

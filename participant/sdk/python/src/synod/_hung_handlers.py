@@ -54,8 +54,10 @@ class RunningHandlers:
 def _refusal(earlier: Scope) -> Exception:
     message = "the handler of an earlier attempt is still running in this process"
     # Neither the loss of the earlier attempt's agent nor an outage of its database is the message's fault.
-    if not earlier.is_expired or earlier.is_waiting_for_connection:
+    if not earlier.is_expired:
         return RetryableError(message)
+    if earlier.is_waiting_for_connection:
+        return RetryableError(f"{message}, because its pool provided no connection in time")
     return HungHandlerError(f"{message}, past its timeout; give its blocking calls a timeout")
 
 

@@ -399,8 +399,9 @@ class Scope:
         self._check_success()
         for database in registered_databases():
             database.check_work(self.arguments)
+        self.enlist_recorder()
         if self.kind in ("consumer", "barrier") and not self._enlisted:
-            self._enlist_handler()
+            raise UsageError("a handler must enlist its database, which records it, even if it writes nothing")
         await self._flush()
         # An ORM's last listeners may still enlist another database, make a call, or fail the scope.
         finished_count = 0
@@ -428,15 +429,17 @@ class Scope:
         if any(enlistment.branch.has_open_savepoint for enlistment in self._enlisted.values()):
             raise UsageError("a local transaction was left open; commit it or roll it back before the scope ends")
 
-    def _enlist_handler(self) -> None:
+    def enlist_recorder(self) -> None:
+        """Enlist the database that records a consumer or barrier, if the handler has not and its library can."""
+        if self.kind not in ("consumer", "barrier") or not self.is_open or self._failure is not None:
+            return
         for database in registered_databases():
+            if self._enlisted:
+                return
             # A name is optional only if the agent has a single database.
             is_handlers_database = self._handler_database is None or database.name in (None, self._handler_database)
             if is_handlers_database and database.is_async == self.is_async:
                 database.enlist_implicitly()
-            if self._enlisted:
-                return
-        raise UsageError("a handler must enlist its database, which records it, even if it writes nothing")
 
     async def _flush(self) -> None:
         for enlistment in list(self._enlisted.values()):

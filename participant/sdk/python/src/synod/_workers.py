@@ -165,6 +165,8 @@ class Worker:
             with running.admitting(_identities_of(job), scope):
                 async with watchdog.watch():
                     await self._subscription.handle(job)
+                    # The commit would do this too, but its wait for the pool would have no watchdog.
+                    scope.enlist_recorder()
 
         failure = await self._run_job(scope, job, handle)
         if is_replaced:

@@ -105,7 +105,10 @@ final class HungHandlers {
     private static AbortedException refusalAfter(Scope earlier) {
         String message = "the handler of an earlier attempt is still running in this process";
         // Neither the loss of the earlier attempt's agent nor an outage of its database is the message's fault.
-        if (earlier.remainingMs() > 0 || earlier.isWaitingForConnection()) return new RetryableException(message, null);
+        if (earlier.remainingMs() > 0) return new RetryableException(message, null);
+        if (earlier.isWaitingForConnection()) {
+            return new RetryableException(message + ", because its pool provided no connection in time", null);
+        }
         return new StillRunningException(message + ", past its timeout; give its blocking calls a timeout");
     }
 

@@ -609,6 +609,11 @@ public final class Scope {
         }
     }
 
+    /** Enlists the database that records a message or a barrier's request, if the scope has one. */
+    void enlistRecorder() throws SQLException {
+        if (recorder != null && !recorder.isMock) branchOf(recorder).enlist(Branch.DEFAULT_ISOLATION);
+    }
+
     private void prepare() throws SQLException {
         if (isRollbackOnly) throw requestedRollback();
         if (!uncommittedHandles.isEmpty()) {
@@ -616,7 +621,7 @@ public final class Scope {
                     + "remove the local transaction, since Synod commits when the work returns");
         }
         if (!isReadOnly) synod.framework.beforePrepare(this);
-        if (recorder != null && !recorder.isMock) branchOf(recorder).enlist(Branch.DEFAULT_ISOLATION);
+        enlistRecorder();
         if (output != null) branchOf(recorder).replaceEndScript(request(new Request("output").with("output", output)));
         checkOpen();
         for (Branch branch : branches.values()) branch.finishWork();

@@ -188,9 +188,14 @@ final class Worker {
     private Reply handle(Channel channel, Reply job) {
         Scope scope = subscription.open(synod, channel, job, job);
         scope.mayDeferEnd = subscription.mode != Mode.TRANSACTIONAL;
+        JobHandler watched = reply -> {
+            subscription.handler.handle(reply);
+            // The commit would do this too, but its wait for the pool would have no watchdog.
+            if (scope.isOpen()) scope.enlistRecorder();
+        };
         try {
             scope.run(() -> {
-                subscription.hungHandlers.watch(scope, job, subscription.handler, this::onHang);
+                subscription.hungHandlers.watch(scope, job, watched, this::onHang);
                 return null;
             });
         } catch (Throwable error) {
