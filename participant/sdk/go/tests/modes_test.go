@@ -44,7 +44,7 @@ var modeCases = map[string]func(*world){
 
 	"a transactional handler is an initiator": func(w *world) {
 		event := synod.Event{Topic: w.topic + ".transactional", Body: "handled"}
-		w.expectSuccess(w.store.pool().publish(w.Context(), event))
+		w.expectSuccess(w.store.pool().transaction(w.Context(), func(tx handle) error { return tx.publish(w.Context(), event) }))
 		if w.mode != nil {
 			w.expectSuccess(w.mode.Consume(w.Context(), w.client, w.mode.Published(event.Topic)[0]))
 		}
