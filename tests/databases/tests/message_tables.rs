@@ -166,6 +166,8 @@ impl<S: InboxStore> Fixture<S> {
             (Some("a"), "no\0 ␀0 sink")
         );
         tables.claim("a", &queues, false, Duration::ZERO).await.unwrap();
+        // A lease includes its last millisecond.
+        tokio::time::sleep(Duration::from_millis(2)).await;
         assert_eq!(tables.claim("b", &queues, false, HOUR).await.unwrap(), subscribed);
         tables.resign("a", &queues).await.unwrap();
         assert_eq!(
@@ -417,10 +419,10 @@ impl<S: InboxStore> Fixture<S> {
         let in_doubt = self
             .prepare([Message::new("other", "").key("k").deliver_at(UnixMillis(0))])
             .await;
-        let filter = MessageFilter::default()
-            .topic("scheduled")
-            .state(MessageState::Scheduled);
+        let filter = MessageFilter::default().topic("scheduled");
         let scheduled = tables.list(Side::Outbox, &filter).await.unwrap();
+        let filter = filter.state(MessageState::Scheduled);
+        assert_eq!(tables.list(Side::Outbox, &filter).await.unwrap(), scheduled[1..3]);
         assert_eq!(scheduled[1].time, Some(far));
         assert_eq!(bodies(&self.read(&queue, HoldKey).await), "0");
 

@@ -110,7 +110,11 @@ async fn j9_pending_messages_of_each_earlier_version_are_delivered_on_mysql() {
 /// the database's URL.
 async fn check_earlier_names<S: InboxStore>(server: &PrivateServer, open: impl AsyncFn(&str) -> S) -> String {
     // The last versions without the table of acceptances.
-    let version = if server.url().starts_with("postgres") { 5 } else { 3 };
+    let version = if server.url().starts_with("postgres") {
+        5
+    } else {
+        3
+    };
     let url = create_with_messages(server, version).await;
     let applied = ["web", "worker"].map(|name| {
         format!(
