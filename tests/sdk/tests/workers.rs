@@ -164,16 +164,17 @@ async fn database_that_cannot_begin_costs_a_message_no_attempt() {
     let mut worker = Worker::subscribe(&world.socket(0), fields).await;
     let before_work = |code: &str| json!({ "code": code, "enlist_timeout_ms": 4000 });
     for (error, is_late, failed_count) in [
+        // This comes first, because it would be free too once another message has failed.
+        (before_work("42501"), false, "1"),
         (before_work("0A000"), false, "0"),
         (before_work("28P01"), false, "0"),
         (before_work("08006"), false, "0"),
         (json!({ "code": "57P03" }), false, "0"),
         (before_work(""), true, "0"),
-        (before_work("42501"), false, "1"),
-        (json!({ "code": "08006" }), false, "1"),
+        (json!({ "code": "08006" }), false, "0"),
         (json!({ "retryable": true, "enlist_timeout_ms": 1 }), true, "1"),
     ] {
-        // In its first five attempts, every transient error is free.
+        // After this many attempts, the backoff keeps the message from being repeated during its case.
         let publish = "DELETE FROM synod.synod_outbox; SELECT synod.publish('own', 'body'); \
                        UPDATE synod.synod_outbox SET attempt_count = 20";
         world.query("a", publish).await;
