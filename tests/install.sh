@@ -71,7 +71,7 @@ prepend_from_conda_forge() {
 }
 
 install_compiler() {
-    command -v cargo >/dev/null || die "cargo not found; install Rust 1.95 or later"
+    command -v cargo >/dev/null || die "cargo not found; install Rust 1.100 or later"
     # Compiles and links a program, because Debian's gcc package does not include the C library's headers.
     echo 'int main(void) { return 0; }' | cc -x c -include stdio.h -o /dev/null - 2>/dev/null || install_packages gcc libc6-dev
 }
@@ -190,12 +190,13 @@ EOF
     java -cp "$KAFKA_LIBS/*" kafka.Kafka --version 2>/dev/null || die "cannot run Kafka $version; it needs Java 17 or later in PATH"
 }
 
-# conda-forge has no standard library for macOS in the workspace's version of Rust. The toolchain stays out of PATH, where
-# it would build the other members too.
+# Zig compiles the dependencies' C code for macOS.
 install_macos() {
     export MACOS_TOOLCHAIN
-    MACOS_TOOLCHAIN=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/rust-1.96-macos")
-    install_from_conda_forge "$MACOS_TOOLCHAIN" rust=1.96.0 rust-std-aarch64-apple-darwin=1.96.0 zig=0.15.2
+    MACOS_TOOLCHAIN=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/zig-0.15.2")
+    install_from_conda_forge "$MACOS_TOOLCHAIN" zig=0.15.2
+    install_linters
+    install_rust_target aarch64-apple-darwin
 }
 
 install_sdk-harness() { :; }
@@ -431,8 +432,10 @@ install_release() {
 install_musl() {
     install_cxx_tools
     { command -v musl-gcc && perl -MFindBin -e ''; } >/dev/null 2>&1 || install_packages musl-tools perl
-    [ -d "$(rustc --print target-libdir --target "$1")" ] || rustup target add "$1"
+    install_rust_target "$1"
 }
+
+install_rust_target() { [ -d "$(rustc --print target-libdir --target "$1")" ] || rustup target add "$1"; }
 
 # Builds the documentation site.
 install_mdbook() { prepend_from_conda_forge mdbook-0.5.2 mdbook=0.5.2 mdbook-mermaid=0.17.0; }

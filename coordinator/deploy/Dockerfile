@@ -2,7 +2,7 @@
 #
 #   docker build --file coordinator/deploy/Dockerfile --tag synod:0.1.0 .
 
-FROM rust:1.95-trixie AS build
+FROM rust:1.100-trixie AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends python3
 WORKDIR /source
 COPY . .

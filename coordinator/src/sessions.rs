@@ -312,7 +312,7 @@ impl OpenSession {
             .count();
         // Saturate: a duplicate response would be a bug in the core, and must not make the count wrap.
         let count = &self.sender.shared.pending_count;
-        let _ = count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+        let _ = count.try_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
             Some(count.saturating_sub(completed_count))
         });
         self.sender.queue(responses);

@@ -235,7 +235,7 @@ impl TaskLeases {
     pub(crate) fn lease(self: &Arc<Self>, task: &str, ttl: Duration) -> TaskLease {
         TaskLease {
             leases: Some(self.clone()),
-            task: format!("{:x}", Sha256::digest(task)),
+            task: hex::encode(Sha256::digest(task)),
             holder: new_holder_name(),
             ttl,
         }

@@ -13,8 +13,8 @@ runs:
     - name: Install Rust
       shell: bash
       run: |
-        rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt
-        rustup default 1.95
+        rustup toolchain install 1.100 --profile minimal --component clippy,rustfmt
+        rustup default 1.100
     # MySQL, RabbitMQ, linters and toolchains come from conda-forge.
     - uses: mamba-org/setup-micromamba@v2
       with:

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use synod_proto::v1::StatusResponse;
 use tokio::time::Instant;
 
@@ -77,7 +77,7 @@ impl ChartSample {
     }
 }
 
-pub(crate) fn charts(samples: &VecDeque<ChartSample>) -> Markup {
+pub(crate) fn charts(samples: &VecDeque<ChartSample>) -> Html {
     let samples: Vec<_> = samples.iter().collect();
     let commits = series(&samples, |recent| rate(recent, |sample| sample.committed_count));
     let aborts = series(&samples, |recent| rate(recent, |sample| sample.aborted_count));
@@ -134,7 +134,7 @@ fn chart(
     tone: Tone,
     series: &[(f64, Option<f64>)],
     format: fn(f64) -> String,
-) -> Markup {
+) -> Html {
     let minutes = series
         .first()
         .map_or(1.0, |(age, _)| (age / 60.0).ceil().max(1.0));

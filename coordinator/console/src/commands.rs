@@ -1,6 +1,6 @@
 //! The `synod` commands that pages offer for copying.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::text::shell_word;
 
@@ -49,7 +49,7 @@ impl ConnectionFlags {
 }
 
 /// Renders a command with a button that copies it.
-pub(crate) fn command(line: &str) -> Markup {
+pub(crate) fn command(line: &str) -> Html {
     html! {
         div.command {
             // A browser would break a line after a flag's hyphens.
@@ -63,6 +63,6 @@ pub(crate) fn command(line: &str) -> Markup {
 }
 
 /// Renders a command below a description of its effect.
-pub(crate) fn action(effect: &str, line: &str) -> Markup {
+pub(crate) fn action(effect: &str, line: &str) -> Html {
     html! { div.action { p { (effect) } (command(line)) } }
 }

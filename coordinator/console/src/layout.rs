@@ -1,6 +1,6 @@
 //! The frame around every page: navigation, the cluster's state, and the control for live refresh.
 
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use crate::health::Health;
 use crate::poller::ClusterView;
@@ -49,13 +49,13 @@ pub(crate) const AUDIT: Section = Section {
 
 impl Section {
     /// Renders the section's main page.
-    pub(crate) fn page(&self, cluster: &ClusterView, description: &str, body: &Markup) -> Markup {
+    pub(crate) fn page(&self, cluster: &ClusterView, description: &str, body: &Html) -> Html {
         let content = html! { header { h1 { (self.title) } p { (description) } } (body) };
         self.document(cluster, self.title, &content)
     }
 
     /// Renders any page of the section. The script refreshes the elements `#cluster` and `#main`.
-    pub(crate) fn document(&self, cluster: &ClusterView, title: &str, content: &Markup) -> Markup {
+    pub(crate) fn document(&self, cluster: &ClusterView, title: &str, content: &Html) -> Html {
         let health = Health::of(cluster);
         let offline = html! { p { "The console is not responding, so this page may be out of date." } };
         html! {

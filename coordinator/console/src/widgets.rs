@@ -1,6 +1,6 @@
 //! The elements that pages are built from. `assets/console.css` styles them.
 
-use maud::{Markup, Render, html};
+use maud::{Html, Output, ToHtml, html};
 use synod_proto::ids::UnixMillis;
 
 use crate::text;
@@ -29,15 +29,15 @@ pub(crate) enum Column {
 pub(crate) struct Row<const N: usize> {
     /// Identifies the row across refreshes.
     pub(crate) id: String,
-    pub(crate) cells: [Markup; N],
+    pub(crate) cells: [Html; N],
     /// Shown below the cells, across the whole table. May be empty.
-    pub(crate) detail: Markup,
+    pub(crate) detail: Html,
 }
 
 /// Renders the CSS class.
-impl Render for Tone {
-    fn render_to(&self, buffer: &mut String) {
-        buffer.push_str(match self {
+impl ToHtml for Tone {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(match self {
             Self::Neutral => "neutral",
             Self::Accent => "accent",
             Self::Good => "good",
@@ -45,6 +45,10 @@ impl Render for Tone {
             Self::Critical => "critical",
         });
     }
+}
+
+pub(crate) fn is_blank(html: &Html) -> bool {
+    html.clone().into_string().is_empty()
 }
 
 impl Column {
@@ -57,7 +61,7 @@ impl Column {
     }
 }
 
-pub(crate) fn table<const N: usize>(columns: [Column; N], rows: impl Iterator<Item = Row<N>>) -> Markup {
+pub(crate) fn table<const N: usize>(columns: [Column; N], rows: impl Iterator<Item = Row<N>>) -> Html {
     let columns = columns.map(Column::class_and_heading);
     html! {
         table {
@@ -69,7 +73,7 @@ pub(crate) fn table<const N: usize>(columns: [Column; N], rows: impl Iterator<It
                             td class=(class) data-label=(heading) { (cell) }
                         }
                     }
-                    @if !row.detail.0.is_empty() { tr.detail { td colspan=(N) { (row.detail) } } }
+                    @if !is_blank(&row.detail) { tr.detail { td colspan=(N) { (row.detail) } } }
                 }
             }
         }
@@ -77,11 +81,11 @@ pub(crate) fn table<const N: usize>(columns: [Column; N], rows: impl Iterator<It
 }
 
 /// Renders a titled section. `id` identifies it across refreshes.
-pub(crate) fn card(id: &str, title: &str, caption: &str, body: &Markup) -> Markup {
+pub(crate) fn card(id: &str, title: &str, caption: &str, body: &Html) -> Html {
     html! { section.card id=(id) { header { h2 { (title) } span { (caption) } } (body) } }
 }
 
-pub(crate) fn notice(tone: Tone, body: &Markup) -> Markup {
+pub(crate) fn notice(tone: Tone, body: &Html) -> Html {
     let symbol = match tone {
         Tone::Good => "m5.5 8.2 1.8 1.8 3.2-3.7",
         Tone::Neutral | Tone::Accent => "M8 7.5V11M8 5v.1",
@@ -92,7 +96,7 @@ pub(crate) fn notice(tone: Tone, body: &Markup) -> Markup {
 }
 
 /// Renders the reason why `what` could not be loaded.
-pub(crate) fn failure(what: &str, error: &str) -> Markup {
+pub(crate) fn failure(what: &str, error: &str) -> Html {
     let body = html! {
         strong { "Cannot load " (what) }
         p { (prose(&sentence(error))) " This page retries automatically." }
@@ -101,21 +105,21 @@ pub(crate) fn failure(what: &str, error: &str) -> Markup {
 }
 
 /// Renders the placeholder of an empty list, which says what would appear in it.
-pub(crate) fn empty(title: &str, explanation: &str) -> Markup {
+pub(crate) fn empty(title: &str, explanation: &str) -> Html {
     html! { div.empty { h3 { (title) } p { (prose(explanation)) } } }
 }
 
-pub(crate) fn badge(tone: Tone, text: &str) -> Markup {
+pub(crate) fn badge(tone: Tone, text: &str) -> Html {
     html! { span.badge.(tone) { (text) } }
 }
 
 /// Renders a path on a grid of 16 by 16.
-pub(crate) fn icon(path: &str) -> Markup {
+pub(crate) fn icon(path: &str) -> Html {
     html! { svg.icon viewBox="0 0 16 16" aria-hidden="true" { path d=(path) {} } }
 }
 
 /// Renders a message in which backticks enclose code.
-pub(crate) fn prose(message: &str) -> Markup {
+pub(crate) fn prose(message: &str) -> Html {
     html! {
         @for (index, part) in message.split('`').enumerate() {
             @if index % 2 == 1 { code { (part) } } @else { (part) }
@@ -124,12 +128,12 @@ pub(crate) fn prose(message: &str) -> Markup {
 }
 
 /// Renders a time in UTC, as in the logs. The script shows the local time on hover.
-pub(crate) fn time(at: UnixMillis) -> Markup {
+pub(crate) fn time(at: UnixMillis) -> Html {
     html! { span.time data-unix-ms=(at.0) { (text::utc(at)) } }
 }
 
 /// Renders a count that is normally zero, and highlights any other.
-pub(crate) fn highlighted(count: u64, tone: Tone) -> Markup {
+pub(crate) fn highlighted(count: u64, tone: Tone) -> Html {
     html! { @if count == 0 { span.muted { "0" } } @else { span.toned.(tone) { (number(count)) } } }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hmac::{Hmac, Mac as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 use synod_proto::net::Io;
@@ -241,7 +241,7 @@ fn version_mismatch(version: u32) -> String {
 fn proof(token: &str, side: &str, sdk_nonce: &str, agent_nonce: &str) -> String {
     let mac = Hmac::<Sha256>::new_from_slice(token.as_bytes()).expect("a key may have any length");
     let mac = mac.chain_update(format!("{side}:{sdk_nonce}:{agent_nonce}"));
-    format!("{:x}", mac.finalize().into_bytes())
+    hex::encode(mac.finalize().into_bytes())
 }
 
 /// Compares in a time that does not depend on the position of a difference.

@@ -141,7 +141,7 @@ impl InboxRoute {
             }
             // The sender's next connection may lead to a newer version of this service.
             (StatusCode::INTERNAL_SERVER_ERROR, _) => {
-                _ = headers.insert(CONNECTION, HeaderValue::from_static("close"))
+                headers.insert(CONNECTION, HeaderValue::from_static("close"));
             }
             (StatusCode::SERVICE_UNAVAILABLE, _) => _ = headers.insert(RETRY_AFTER, 1.into()),
             (StatusCode::NO_CONTENT, Some(origin)) if is_handshake => {

@@ -386,9 +386,8 @@ impl<S: InboxStore> InboxBuilder<S> {
         });
         match self.attached.clone() {
             Some(database) => {
-                _ = self
-                    .handlers
-                    .insert(topic.into(), Applier::Transactional(database, handler))
+                self.handlers
+                    .insert(topic.into(), Applier::Transactional(database, handler));
             }
             None => self.has_unattached_handler = true,
         }

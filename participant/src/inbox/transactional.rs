@@ -145,10 +145,17 @@ pub(crate) fn reconsider(txn: &TransactionHandle, error: SendError) -> SendError
         SendError::unavailable(error_message(&deadlock))
     } else if scope.has_retryable_failure() {
         SendError::unavailable(error.reason)
-    } else if scope.remaining().is_zero() && !error.is_timeout {
-        SendError::timed_out(format!("the handler timed out: {error}"))
-    } else {
+    } else if !error.is_timeout && !scope.remaining().is_zero() {
         error
+    } else if let Some(target) = scope.dominant_call() {
+        // A callee that is paused or cut off accepts the connection, so its outage shows only as a timeout.
+        SendError::unavailable(format!(
+            "the handler's time ran out in its call to {target}: {error}"
+        ))
+    } else if error.is_timeout {
+        error
+    } else {
+        SendError::timed_out(format!("the handler timed out: {error}"))
     }
 }
 

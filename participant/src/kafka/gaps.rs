@@ -89,7 +89,7 @@ impl GapDetector {
             consumer,
             lookups,
             topic,
-            group_digest: format!("{:x}", Sha256::digest(config.get("group.id").unwrap_or_default())),
+            group_digest: hex::encode(Sha256::digest(config.get("group.id").unwrap_or_default())),
             facts: inbox.source_facts(),
             first_log_starts: BTreeMap::new(),
             next_offsets: BTreeMap::new(),

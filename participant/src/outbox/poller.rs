@@ -401,7 +401,7 @@ impl Poller {
     /// Listens for the hints of other processes while this one has partitions, because that takes a connection.
     async fn receive_hints(&self) -> Infallible {
         let Some(channel) = self.tables.hint_channel() else {
-            return std::future::pending().await;
+            std::future::pending().await
         };
         let on_hint = |topic: Option<&str>| match topic {
             Some(topic) => self.tables.hints().wake(topic),

@@ -59,7 +59,7 @@ impl Relay {
 
     pub(super) async fn run(self) -> Infallible {
         if self.workers.is_empty() {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
         let leases = self
             .workers

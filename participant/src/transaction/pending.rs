@@ -169,7 +169,10 @@ impl PendingCall {
         state.recorder.name_route(call, &self.route);
         state.recorder.finish_call(call, error, nested);
         match record(&mut state.core, call) {
-            Ok(()) => state.record_failure(call, is_retryable).contention = self.contention.take(),
+            Ok(()) => {
+                let info = state.record_failure(call, is_retryable);
+                (info.contention, info.ended_at) = (self.contention.take(), Some(Instant::now()));
+            }
             Err(ignored) => tracing::debug!(%gtid, %call, %ignored, "ignoring a response"),
         }
     }

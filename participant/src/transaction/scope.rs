@@ -114,6 +114,9 @@ pub(super) struct CallInfo {
     /// Whether the call failed in such a way that a new transaction may succeed.
     pub(super) is_retryable: bool,
     pub(super) contention: Option<Contention>,
+    /// Set only for a call to another service.
+    sent_at: Option<Instant>,
+    pub(super) ended_at: Option<Instant>,
 }
 
 /// The reason that a scope's branches were rolled back before its work had finished.
@@ -265,7 +268,7 @@ impl Scope {
         let id = id.map_err(|rejected| self.branch_rejection_error(&state, rejected))?;
         state.recorder.start_call(id, &target);
         state.savepoints.on_work(SavepointWork::Call(id));
-        state.record_call(id, target);
+        state.record_call(id, target).sent_at = Some(Instant::now());
         state.possible_step_count += 1;
         self.start_reporting(&mut state);
         let call = PendingCall::new(self, state.core.votes.context(id));
@@ -465,6 +468,21 @@ impl Scope {
         self.state().retryable_failure().is_some()
     }
 
+    /// Returns the target of a call to another service that has taken more than half of the scope's time so far.
+    pub(crate) fn dominant_call(&self) -> Option<Arc<str>> {
+        let (now, state) = (Instant::now(), self.state());
+        let is_dominant = |call: &&CallInfo| {
+            let ended_at = call.ended_at.unwrap_or(now);
+            call.sent_at
+                .is_some_and(|sent_at| ended_at - sent_at > (now - self.began_at) / 2)
+        };
+        state
+            .calls
+            .values()
+            .find(is_dominant)
+            .map(|call| call.target.clone())
+    }
+
     pub(crate) fn record_step(&self) {
         self.state().possible_step_count += 1;
     }
@@ -585,13 +603,15 @@ impl ScopeState {
         self.calls[&failed.call].is_retryable.then_some(failed.cause.text)
     }
 
-    pub(super) fn record_call(&mut self, call: CallId, target: Arc<str>) {
+    pub(super) fn record_call(&mut self, call: CallId, target: Arc<str>) -> &mut CallInfo {
         let info = CallInfo {
             target,
             is_retryable: false,
             contention: None,
+            sent_at: None,
+            ended_at: None,
         };
-        self.calls.insert(call, info);
+        self.calls.entry(call).insert_entry(info).into_mut()
     }
 
     pub(super) fn record_failure(&mut self, call: CallId, is_retryable: bool) -> &mut CallInfo {

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use axum::Router;
 use axum::http::HeaderMap;
 use axum::routing::post;
-use hmac::{Hmac, Mac as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
 use serde_json::{Value, json};
 use sha2::Sha256;
 use synod_conformance::PrivateServer;
@@ -259,7 +259,7 @@ async fn authenticate(address: &str, token: &str) -> Option<Value> {
     let hello = request(json!({ "seq": 1, "op": "hello", "version": VERSION, "nonce": "1" })).await?;
     let mut mac = Hmac::<Sha256>::new_from_slice(token.as_bytes()).unwrap();
     mac.update(format!("sdk:1:{}", hello["nonce"].as_str()?).as_bytes());
-    let proof = format!("{:x}", mac.finalize().into_bytes());
+    let proof = hex::encode(mac.finalize().into_bytes());
     request(json!({ "seq": 2, "op": "authenticate", "proof": proof }))
         .await?
         .get("proof")

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::{Query, State};
 use axum::response::Response;
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use synod_proto::history::PublishedMessage;
 use synod_proto::ids::UnixMillis;
 use synod_proto::v1;
@@ -56,7 +56,7 @@ async fn log_card(
     cluster: &ClusterView,
     log: usize,
     before: Option<u64>,
-) -> Option<Markup> {
+) -> Option<Html> {
     let request = v1::ListAuditRecordsRequest {
         before,
         max_count: PAGE_SIZE,

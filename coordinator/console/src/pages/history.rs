@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use synod_proto::database::Database;
 use synod_proto::environment::WallClock;
 use synod_proto::history::{Blocker, HistoryRecord, Label, LockWait, MESSAGE_LABEL};
@@ -45,7 +45,7 @@ pub(super) async fn in_doubt(
 }
 
 /// Explains which transactions the history cannot contain.
-pub(super) fn limits(coverage: &Coverage) -> Markup {
+pub(super) fn limits(coverage: &Coverage) -> Html {
     html! {
         @if let Some(at) = coverage.begins_at { "The history begins at " (time(at)) ". " }
         "It lacks fast transactions without a branch, call or lock, and the labels of one whose initiator crashed within 1 s."
@@ -53,7 +53,7 @@ pub(super) fn limits(coverage: &Coverage) -> Markup {
 }
 
 /// Warns of the gaps that may hide a transaction which began in this period.
-pub(super) fn gaps(coverage: &Coverage, period: RangeInclusive<UnixMillis>) -> Markup {
+pub(super) fn gaps(coverage: &Coverage, period: RangeInclusive<UnixMillis>) -> Html {
     let latest_decision = period.end().plus(MAX_DEADLINE_MS);
     let gaps = coverage
         .gaps
@@ -102,7 +102,7 @@ pub(super) fn is_waiting(record: &HistoryRecord, wait: &LockWait) -> bool {
     is_running(record) && record.recorded_at <= wait.seen_at.plus(MAX_WAIT_REPORT_INTERVAL_MS)
 }
 
-pub(super) fn status_badge(status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> Markup {
+pub(super) fn status_badge(status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> Html {
     match (status, outcome(status, record)) {
         (Some(TransactionStatus::Committed { branches, .. }), _) => delivery_badge(branches),
         (_, Some(Outcome::Committed)) => badge(Tone::Good, "Committed"),
@@ -115,7 +115,7 @@ pub(super) fn status_badge(status: Option<&TransactionStatus>, record: Option<&H
 }
 
 /// Renders the state of a commit's delivery.
-pub(super) fn delivery_badge(branches: &[BranchStatus]) -> Markup {
+pub(super) fn delivery_badge(branches: &[BranchStatus]) -> Html {
     let mut deliveries = branches.iter().map(|branch| &branch.completion);
     if deliveries
         .clone()
@@ -163,7 +163,7 @@ pub(super) fn abort_summary<'a>(
     }
 }
 
-pub(super) fn abort_line(cause: &AbortCause, record: Option<&HistoryRecord>) -> Markup {
+pub(super) fn abort_line(cause: &AbortCause, record: Option<&HistoryRecord>) -> Html {
     let (title, message) = abort_summary(cause, record);
     let separator = if title.contains(": ") { "; " } else { ": " };
     html! { (title) @if !message.is_empty() { (separator) (message) } }
@@ -187,7 +187,7 @@ impl Blockers {
     }
 
     /// Says behind whom a transaction has waited.
-    pub(super) fn explain(&self, record: &HistoryRecord, wait: &LockWait) -> Markup {
+    pub(super) fn explain(&self, record: &HistoryRecord, wait: &LockWait) -> Html {
         html! {
             @if is_waiting(record, wait) { "Waiting" } @else { "Waited" } " for a lock in " (wait.database.name_or_id()) ", behind "
             @match &wait.blocker {
@@ -201,13 +201,13 @@ impl Blockers {
     }
 }
 
-pub(super) fn link(gtid: Gtid) -> Markup {
+pub(super) fn link(gtid: Gtid) -> Html {
     let gtid = gtid.to_string();
     html! { a href={ "/transactions/" (gtid) } { code { (gtid) } } }
 }
 
 /// Renders the name of a transaction: its labels, or else its gtid.
-pub(super) fn title(gtid: Gtid, labels: &[Label]) -> Markup {
+pub(super) fn title(gtid: Gtid, labels: &[Label]) -> Html {
     html! {
         @if labels.is_empty() { code { (gtid.to_string()) } }
         span.names { @for label in labels {
@@ -217,7 +217,7 @@ pub(super) fn title(gtid: Gtid, labels: &[Label]) -> Markup {
 }
 
 /// Renders a message's id as a link that searches for the transactions of its handlers (T39).
-pub(super) fn message_link(id: &str) -> Markup {
+pub(super) fn message_link(id: &str) -> Html {
     let search = query_value(&format!("{MESSAGE_LABEL}={id}"));
     html! {
         a title="Find the transactions that this message has started" href={ "/transactions?search=" (search) } { code { (id) } }
@@ -225,7 +225,7 @@ pub(super) fn message_link(id: &str) -> Markup {
 }
 
 /// Renders labels, each as a link that searches for it.
-pub(super) fn labels(labels: &[Label]) -> Markup {
+pub(super) fn labels(labels: &[Label]) -> Html {
     html! {
         @if !labels.is_empty() {
             span.labels {
@@ -240,7 +240,7 @@ pub(super) fn labels(labels: &[Label]) -> Markup {
 }
 
 /// Renders a duration of the record, which is a lower bound if the history lacks the decision.
-pub(super) fn duration(record: &HistoryRecord, duration_us: u64) -> Markup {
+pub(super) fn duration(record: &HistoryRecord, duration_us: u64) -> Html {
     html! { @if !record.is_decided { "≥ " } (elapsed(duration_us)) }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::{Query, State};
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use synod_proto::v1;
 
 use super::{PAGE_SIZE, respond};
@@ -42,7 +42,7 @@ pub(crate) async fn page(
     ))
 }
 
-async fn locks(cluster: &ClusterView, flags: &ConnectionFlags, after: String) -> Result<Markup, String> {
+async fn locks(cluster: &ClusterView, flags: &ConnectionFlags, after: String) -> Result<Html, String> {
     let request = v1::ListLocksRequest {
         prefix: String::new(),
         after,
@@ -89,7 +89,7 @@ async fn locks(cluster: &ClusterView, flags: &ConnectionFlags, after: String) ->
     Ok(card("locks", "Locks", "", &body))
 }
 
-fn holder_name(holder: &v1::LockHolder) -> Markup {
+fn holder_name(holder: &v1::LockHolder) -> Html {
     html! {
         (holder.holder)
         @if holder.pin_count > 0 {
@@ -98,7 +98,7 @@ fn holder_name(holder: &v1::LockHolder) -> Markup {
     }
 }
 
-async fn leases(cluster: &ClusterView, flags: &ConnectionFlags) -> Result<Markup, String> {
+async fn leases(cluster: &ClusterView, flags: &ConnectionFlags) -> Result<Html, String> {
     let request = v1::ListLeasesRequest::default();
     let leases = leader_response(cluster.admin()?.list_leases(request))
         .await?

@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{Html, IntoResponse as _, Response};
-use maud::{Markup, html};
+use axum::response::{IntoResponse as _, Response};
+use maud::{Html, html};
 
 use crate::layout;
 use crate::state::ConsoleState;
@@ -36,6 +36,6 @@ pub(crate) async fn not_found(State(console): State<Arc<ConsoleState>>) -> Respo
     (StatusCode::NOT_FOUND, respond(page)).into_response()
 }
 
-fn respond(page: Markup) -> Response {
-    Html(page.into_string()).into_response()
+fn respond(page: Html) -> Response {
+    axum::response::Html(page.into_string()).into_response()
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::Response;
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use synod_proto::ids::UnixMillis;
 use synod_proto::v1;
 
@@ -48,7 +48,7 @@ pub(crate) async fn page(State(console): State<Arc<ConsoleState>>) -> Response {
     ))
 }
 
-async fn source(console: &ConsoleState, source: &OutboxSource) -> Markup {
+async fn source(console: &ConsoleState, source: &OutboxSource) -> Html {
     match tokio::try_join!(side(console, source, false), side(console, source, true)) {
         Ok((outbox, inbox)) => html! { (outbox) (inbox) },
         Err(error) => {
@@ -59,7 +59,7 @@ async fn source(console: &ConsoleState, source: &OutboxSource) -> Markup {
 }
 
 /// Renders a database's outbox, or the messages that its inboxes have parked.
-async fn side(console: &ConsoleState, source: &OutboxSource, is_inbox: bool) -> Result<Markup, String> {
+async fn side(console: &ConsoleState, source: &OutboxSource, is_inbox: bool) -> Result<Html, String> {
     let queues = source.queues(is_inbox).await?;
     let dead_count: u64 = queues.iter().map(|queue| queue.dead_count).sum();
     let dead_letters = match dead_count {
@@ -155,7 +155,7 @@ fn queue_row(card_id: &str, queue: &v1::QueueStatus, is_inbox: bool) -> Row<7> {
     }
 }
 
-fn dead_letter_row(card_id: &str, message: &v1::StoredMessage, detail: &Markup) -> Row<6> {
+fn dead_letter_row(card_id: &str, message: &v1::StoredMessage, detail: &Html) -> Row<6> {
     Row {
         id: format!("{card_id}/{}", message.sequence),
         cells: [
@@ -181,7 +181,7 @@ pub(super) async fn message_detail(
     source: &OutboxSource,
     is_inbox: bool,
     message: &v1::StoredMessage,
-) -> Markup {
+) -> Html {
     if message.state != "dead" {
         return html! { @if !message.reason.is_empty() { p.muted { "Attempt " (message.attempt_count) " failed: " (message.reason) } } };
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use synod_proto::environment::WallClock;
 use synod_proto::v1::{DatabaseStatus, StatusResponse};
 
@@ -18,8 +18,8 @@ use crate::poller::{ClusterView, ReplicaView};
 use crate::state::ConsoleState;
 use crate::text::{age, uuid};
 use crate::widgets::{
-    Column, Row, Tone, badge, card, counted, database_name, empty, highlighted, notice, number, prose,
-    sentence, table,
+    Column, Row, Tone, badge, card, counted, database_name, empty, highlighted, is_blank, notice, number,
+    prose, sentence, table,
 };
 
 /// The commands that replicas suggest in their warnings, and that take the connection flags.
@@ -55,7 +55,7 @@ pub(crate) async fn page(State(console): State<Arc<ConsoleState>>) -> Response {
     ))
 }
 
-fn warnings(cluster: &ClusterView, flags: &ConnectionFlags) -> Markup {
+fn warnings(cluster: &ClusterView, flags: &ConnectionFlags) -> Html {
     let is_command = |code: &&str| SUGGESTED_COMMANDS.iter().any(|prefix| code.starts_with(prefix));
     let notices = html! {
         @for (replica, text) in cluster.warnings() {
@@ -65,10 +65,10 @@ fn warnings(cluster: &ClusterView, flags: &ConnectionFlags) -> Markup {
             }))
         }
     };
-    html! { @if !notices.0.is_empty() { (card("warnings", "Warnings", "", &notices)) } }
+    html! { @if !is_blank(&notices) { (card("warnings", "Warnings", "", &notices)) } }
 }
 
-fn replicas(cluster: &ClusterView) -> Markup {
+fn replicas(cluster: &ClusterView) -> Html {
     let columns = [
         Column::Short("Replica"),
         Column::Short("Role"),
@@ -126,7 +126,7 @@ fn is_learner(status: &StatusResponse) -> bool {
         .any(|member| member.replica == status.replica && member.role == "learner")
 }
 
-fn databases(leader: &StatusResponse, flags: &ConnectionFlags) -> Markup {
+fn databases(leader: &StatusResponse, flags: &ConnectionFlags) -> Html {
     let columns = [
         Column::Text("Database"),
         Column::Short("State"),

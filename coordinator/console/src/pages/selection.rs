@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
-use maud::{Markup, html};
+use maud::{Html, html};
 use synod_proto::ids::{Gtid, UnixMillis};
 
 use crate::store::LabelPattern;
@@ -80,7 +80,7 @@ impl Selection {
         }
     }
 
-    pub(super) fn toolbar(&self) -> Markup {
+    pub(super) fn toolbar(&self) -> Html {
         html! {
             div.toolbar id="toolbar" {
                 nav aria-label="Filters" {
@@ -101,12 +101,12 @@ impl Selection {
         }
     }
 
-    pub(super) fn next_page(&self, last: Gtid) -> Markup {
+    pub(super) fn next_page(&self, last: Gtid) -> Html {
         html! { a href={ (self.url(self.filter)) "&after=" (last.to_string()) } { "Next page" } }
     }
 
     /// Says how the search text was matched, so that another order is not taken for the one that was asked for.
-    pub(super) fn explain(&self, label: Option<&LabelPattern>) -> Markup {
+    pub(super) fn explain(&self, label: Option<&LabelPattern>) -> Html {
         let by_prefix = Self {
             search: format!("{}*", self.text()),
             ..self.clone()
@@ -152,7 +152,7 @@ impl Selection {
     }
 }
 
-pub(super) fn search_field(text: &str) -> Markup {
+pub(super) fn search_field(text: &str) -> Html {
     html! {
         (icon("M7 2.5a4.5 4.5 0 1 0 0 9 4.5 4.5 0 0 0 0-9M10.3 10.3l3.2 3.2"))
         input id="search" type="search" name="search" value=(text) aria-label="Search by label, prefix or gtid"

@@ -1,6 +1,6 @@
 //! The steps and the messages on a transaction's page.
 
-use maud::{Markup, Render, html};
+use maud::{Html, Output, ToHtml, html};
 use synod_proto::history::HistoryRecord;
 use synod_proto::ids::Gtid;
 
@@ -13,18 +13,18 @@ use crate::widgets::{
 };
 
 /// Renders the badge.
-impl Render for MessageFlag {
-    fn render(&self) -> Markup {
-        match self {
+impl ToHtml for MessageFlag {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(match self {
             Self::DeadLetter => badge(Tone::Critical, "Dead letter"),
             Self::Overdue => badge(Tone::Warning, "Overdue"),
             Self::Discarded => badge(Tone::Critical, "Discarded"),
-        }
+        });
     }
 }
 
 /// Warns of a message that is dead, overdue or discarded.
-pub(super) fn warning(message: &MessageStory<'_>) -> Option<Markup> {
+pub(super) fn warning(message: &MessageStory<'_>) -> Option<Html> {
     let (tone, predicate) = match message.flag()? {
         MessageFlag::DeadLetter => (Tone::Critical, "is a dead letter"),
         MessageFlag::Overdue => (Tone::Warning, "is overdue"),
@@ -43,7 +43,7 @@ pub(super) async fn cards(
     stories: &[(Gtid, Story<'_>)],
     attempts: &[HistoryRecord],
     is_committed: bool,
-) -> Markup {
+) -> Html {
     let (mut steps, mut messages) = (Vec::new(), Vec::new());
     for (gtid, story) in stories {
         let attempt = attempts.iter().find(|one| one.gtid == *gtid);
@@ -137,18 +137,18 @@ async fn message_row(console: &ConsoleState, story: &MessageStory<'_>) -> Row<5>
     }
 }
 
-async fn detail(console: &ConsoleState, message: &MessageStory<'_>) -> Markup {
+async fn detail(console: &ConsoleState, message: &MessageStory<'_>) -> Html {
     match &message.state {
         DeliveryState::Stored(source, row) => message_detail(console, source, false, row).await,
         DeliveryState::Delivered(_) | DeliveryState::Discarded(..) => html! {},
     }
 }
 
-fn state_badge(flag: Option<MessageFlag>, state: &str) -> Markup {
+fn state_badge(flag: Option<MessageFlag>, state: &str) -> Html {
     let tone = match state {
         "delivered" | "confirmed" | "completed" => Tone::Good,
         "pending" | "waiting" => Tone::Warning,
         _ => Tone::Neutral,
     };
-    flag.map_or_else(|| badge(tone, &capitalized(state)), |flag| flag.render())
+    flag.map_or_else(|| badge(tone, &capitalized(state)), |flag| flag.to_html())
 }

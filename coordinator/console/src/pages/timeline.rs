@@ -1,6 +1,6 @@
 //! Timelines of a transaction's spans, and of the attempts of a request.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use synod_proto::history::{
     HistoryEvent, HistoryEventKind, HistoryRecord, NO_REPORT, SpanKind, TimelineSpan,
 };
@@ -14,7 +14,7 @@ use crate::widgets::{Tone, counted, elapsed, sentence, time};
 const MAX_INDENT: u8 = 4;
 
 /// Renders one attempt: the transaction, and below it each call, branch and prepare, and then its [`events`].
-pub(super) fn spans(record: &HistoryRecord, events: &Markup) -> Markup {
+pub(super) fn spans(record: &HistoryRecord, events: &Html) -> Html {
     let spans = record.timeline().map_or(&[][..], |timeline| &timeline.spans);
     let ends = spans
         .iter()
@@ -47,7 +47,7 @@ pub(super) fn spans(record: &HistoryRecord, events: &Markup) -> Markup {
 }
 
 /// Continues a timeline from the decision. It has no bars, because a delivery may take minutes longer than everything else.
-pub(super) fn events(record: Option<&HistoryRecord>, events: &[&HistoryEvent], story: &Story<'_>) -> Markup {
+pub(super) fn events(record: Option<&HistoryRecord>, events: &[&HistoryEvent], story: &Story<'_>) -> Html {
     let decision = record.and_then(|record| Some((record.recorded_at, record.outcome()?)));
     let mut rows = Vec::from_iter(decision.map(|(at, outcome)| (at, format!("The transaction {outcome}"))));
     for event in events {
@@ -90,7 +90,7 @@ pub(super) fn events(record: Option<&HistoryRecord>, events: &[&HistoryEvent], s
 }
 
 /// Renders all attempts on one axis, each with a link to its page.
-pub(super) fn attempts(attempts: &[HistoryRecord], current: Gtid) -> Markup {
+pub(super) fn attempts(attempts: &[HistoryRecord], current: Gtid) -> Html {
     let first_ms = attempts
         .iter()
         .map(|record| record.gtid.began_at().0)
@@ -180,7 +180,7 @@ fn outcome_tone(record: &HistoryRecord) -> Tone {
     }
 }
 
-fn axis(total_us: u64) -> Markup {
+fn axis(total_us: u64) -> Html {
     html! {
         div.span aria-hidden="true" {
             span {}
@@ -190,7 +190,7 @@ fn axis(total_us: u64) -> Markup {
 }
 
 /// Renders a bar and its duration. It is an SVG because the content security policy forbids inline styles.
-fn bar(start_us: u64, duration_us: u64, total_us: u64) -> Markup {
+fn bar(start_us: u64, duration_us: u64, total_us: u64) -> Html {
     let percent = |us: u64| 100.0 * us as f64 / total_us.max(1) as f64;
     html! {
         svg role="img" aria-label={ "Starts after " (elapsed(start_us)) } {

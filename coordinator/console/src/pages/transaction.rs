@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use synod_proto::history::{HistoryRecord, Label};
 use synod_proto::ids::Gtid;
 use synod_proto::session::{BranchStatus, CompletionStatus, InDoubtState, Outcome, TransactionStatus};
@@ -18,7 +18,7 @@ use crate::layout;
 use crate::poller::ClusterView;
 use crate::state::ConsoleState;
 use crate::story::{Story, is_branch_of_steps};
-use crate::widgets::{Column, Row, Tone, badge, card, counted, failure, notice, table, time};
+use crate::widgets::{Column, Row, Tone, badge, card, counted, failure, is_blank, notice, table, time};
 
 /// Number of in-doubt transactions that are searched for an undecided one. It is the RPC's largest page.
 const IN_DOUBT_SEARCH_COUNT: u32 = 1000;
@@ -27,8 +27,8 @@ const IN_DOUBT_SEARCH_COUNT: u32 = 1000;
 struct Details {
     labels: Vec<Label>,
     /// Follow the title.
-    badges: Markup,
-    body: Markup,
+    badges: Html,
+    body: Html,
 }
 
 pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Path(gtid): Path<String>) -> Response {
@@ -144,7 +144,7 @@ async fn details(console: &ConsoleState, cluster: &ClusterView, gtid: Gtid) -> R
 }
 
 /// Names each blocker of the request once, with the latest attempt that it blocked.
-fn lock_waits(attempts: &[HistoryRecord], current: Gtid, blockers: &Blockers) -> Markup {
+fn lock_waits(attempts: &[HistoryRecord], current: Gtid, blockers: &Blockers) -> Html {
     let waits = attempts
         .iter()
         .flat_map(|record| record.lock_waits.iter().map(move |wait| (record, wait)));
@@ -179,7 +179,7 @@ fn lock_waits(attempts: &[HistoryRecord], current: Gtid, blockers: &Blockers) ->
 }
 
 /// Shows the cycle of waits, if the transaction was the victim of a deadlock.
-fn deadlock(record: &HistoryRecord) -> Option<Markup> {
+fn deadlock(record: &HistoryRecord) -> Option<Html> {
     let waits = &record.deadlock.as_ref()?.0;
     let waiters = std::iter::once(record.gtid).chain(waits.iter().map(|one| one.wait.blocker));
     let content = html! {
@@ -200,8 +200,8 @@ fn deadlock(record: &HistoryRecord) -> Option<Markup> {
 fn explanation(
     status: Option<&TransactionStatus>,
     record: Option<&HistoryRecord>,
-    lock_waits: &Markup,
-) -> Markup {
+    lock_waits: &Html,
+) -> Html {
     let reason = record
         .and_then(|record| record.report.as_ref())
         .map_or("", |report| report.abort_reason.as_str());
@@ -228,7 +228,7 @@ fn explanation(
     }
 }
 
-fn facts(gtid: Gtid, status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> Markup {
+fn facts(gtid: Gtid, status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> Html {
     let report = record.and_then(|record| record.report.as_ref());
     let retried = record.filter(|record| {
         report.is_some_and(|report| report.attempt > 1) && record.total_us() > record.duration_us
@@ -254,7 +254,7 @@ fn facts(gtid: Gtid, status: Option<&TransactionStatus>, record: Option<&History
         ),
     ];
     html! {
-        dl.facts { @for (name, value) in &facts { @if !value.0.is_empty() { div { dt { (name) } dd { (value) } } } } }
+        dl.facts { @for (name, value) in &facts { @if !is_blank(value) { div { dt { (name) } dd { (value) } } } } }
     }
 }
 
@@ -265,7 +265,7 @@ fn deliveries(
     (gtid, record): (Gtid, Option<&HistoryRecord>),
     branches: &[BranchStatus],
     read_only_count: u32,
-) -> Markup {
+) -> Html {
     let row = |(index, branch): (usize, &BranchStatus)| Row {
         id: format!("branch-{index}"),
         cells: [
@@ -346,7 +346,7 @@ async fn undecided(
     flags: &ConnectionFlags,
     gtid: Gtid,
     record: Option<&HistoryRecord>,
-) -> Result<Markup, String> {
+) -> Result<Html, String> {
     // The list is in gtid order, which is the order of the begin.
     let earlier = Gtid::new(gtid.began_at().minus(1), [0xff; 10]);
     let page = history::in_doubt(cluster, Some(earlier), IN_DOUBT_SEARCH_COUNT).await?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::{Query, State};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use synod_proto::history::{HistoryFilter, HistoryRecord};
 use synod_proto::ids::Gtid;
 use synod_proto::limits::MAX_PAGE_SIZE;
@@ -73,7 +73,7 @@ pub(crate) async fn page(
 }
 
 /// Repeats the overview's statements, which include the databases that the console cannot vouch for.
-fn health_notice(cluster: &ClusterView) -> Markup {
+fn health_notice(cluster: &ClusterView) -> Html {
     let Health { tone, statements } = Health::of(cluster);
     notice(
         tone,
@@ -128,7 +128,7 @@ async fn recorded(
     cluster: &ClusterView,
     selection: &Selection,
     label: Option<LabelPattern>,
-) -> Result<(Markup, Markup), String> {
+) -> Result<(Html, Html), String> {
     let label_remark = selection.explain(label.as_ref());
     let (began_in, after) = (selection.period()?, selection.after());
     let search = Search {
@@ -197,7 +197,7 @@ async fn recorded(
     Ok((results, remarks))
 }
 
-fn unrecorded(cluster: &ClusterView, gtids: &[Gtid]) -> Markup {
+fn unrecorded(cluster: &ClusterView, gtids: &[Gtid]) -> Html {
     let row = |&gtid: &Gtid| Row {
         id: format!("txn-{gtid}"),
         cells: [
@@ -258,7 +258,7 @@ fn recorded_row(
     }
 }
 
-async fn in_doubt(cluster: &ClusterView, selection: &Selection) -> Result<Markup, String> {
+async fn in_doubt(cluster: &ClusterView, selection: &Selection) -> Result<Html, String> {
     let page = history::in_doubt(cluster, selection.after(), PAGE_SIZE).await?;
     let limits = html! {
         "An undecided transaction is listed only if one of its branches has inquired since this leader took over at "

@@ -19,6 +19,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
+use redb::backends::FileBackend;
 use redb::backends::InMemoryBackend;
 use redb::{
     Database, Durability, ReadOnlyTable, ReadableDatabase as _, ReadableTable, Table, TableDefinition,
@@ -132,7 +133,7 @@ impl HistoryStore {
             Self::new(
                 Database::builder()
                     .set_cache_size(CACHE_BYTES)
-                    .create_file(file)?,
+                    .create_with_backend(FileBackend::new(file)?)?,
                 limits,
             )
         };

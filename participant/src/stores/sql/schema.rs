@@ -310,7 +310,7 @@ impl<'a> Migrator<'a> {
 
 /// Returns the SHA-256 of a migration's or procedure's file, whichever line endings it was checked out with.
 fn checksum(source: &str) -> String {
-    format!("{:x}", Sha256::digest(source.replace("\r\n", "\n")))
+    hex::encode(Sha256::digest(source.replace("\r\n", "\n")))
 }
 
 /// Fills in the checksum that a migration or procedure records about itself.

@@ -287,6 +287,24 @@ async fn t39_outage_of_a_callee_or_the_coordinator_costs_no_attempt() {
 }
 
 #[tokio::test]
+async fn t39_timeout_counts_unless_a_silent_callee_has_used_up_the_time() {
+    let (_directory, _cluster, participant) = coordinator("silence").await;
+    let orders = Service::start(&participant).await;
+    let inbox = Inbox::builder(&orders.db, BILLING).handler_timeout(Duration::from_secs(4));
+    let inbox = inbox.handle_in_transaction(TOPIC, async |message, txn| {
+        let calls = message.body == "calls";
+        let _call = calls.then(|| txn.start_call(&reqwest::Method::POST, "POST /release"));
+        std::future::pending().await
+    });
+    let inbox = inbox.open().await.unwrap();
+    let fail = async |body| inbox.send(vec![delivery(body, body)]).await.unwrap_err();
+    let (calling, hanging) = tokio::join!(fail("calls"), fail("hangs"));
+    assert_eq!(calling.kind, SendErrorKind::Unavailable, "{calling}");
+    assert!(calling.reason.contains("its call to POST /release"), "{calling}");
+    assert!(hanging.is_timeout, "{hanging}");
+}
+
+#[tokio::test]
 async fn t39_misused_handlers_name_the_remedy() {
     let (_directory, _cluster, participant) = coordinator("nesting").await;
     let billing = Service::start(&participant).await;

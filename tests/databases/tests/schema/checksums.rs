@@ -50,7 +50,7 @@ fn j9_released_migrations_and_routines_are_unchanged() {
             .map(|entry| entry.unwrap().path());
         for path in paths.filter(|path| path.extension() == Some("sql".as_ref())) {
             let file = path.strip_prefix(&stores).unwrap().to_str().unwrap();
-            let checksum = format!("{:x}", Sha256::digest(fs::read(&path).unwrap()));
+            let checksum = hex::encode(Sha256::digest(fs::read(&path).unwrap()));
             assert_eq!(
                 unseen.remove(file),
                 Some(&*checksum),
