@@ -63,7 +63,7 @@ fn replica(address: &str, result: &StatusResult) -> Value {
 /// Converts a status to JSON. Missing values become null rather than 0.
 fn status(reply: &StatusResponse) -> Value {
     // The timestamp is 0 before the first entry.
-    let time = |unix_ms: u64| Some(unix_ms).filter(|_| reply.log_time_unix_ms != 0);
+    let time = |unix_ms: u64| (reply.log_time_unix_ms != 0).then_some(unix_ms);
     let ballot = reply.ballot.unwrap_or_default();
     let peer = |peer: &PeerStatus| {
         json!({

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use synod::BoxError;
 use synod::inbox::{Delivery, HandlerTransaction, Inbox};
 use synod::outbox::{SendError, SendErrorKind, Sink};
-use synod::stores::redb::{InsertResult, MAX_BRANCH_BYTES, MAX_VALUE_BYTES, RedbDatabase};
+use synod::stores::redb::{MAX_BRANCH_BYTES, MAX_VALUE_BYTES, RedbDatabase};
 use synod_snapshots::{assert_snapshot, transcript};
 use tokio::time::Instant;
 

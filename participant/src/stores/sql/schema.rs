@@ -247,9 +247,10 @@ impl<'a> Migrator<'a> {
         let Some([_singleton, columns @ ..]) = found.rows.first().map(Vec::as_slice) else {
             return Ok(StoredSchema::Empty);
         };
-        let records = Vec::from_iter(columns.chunks_exact(2).map(|pair| MigrationRecord {
-            checksum: pair[0].text().to_owned(),
-            oldest_compatible: pair[1].integer(),
+        let (pairs, _) = columns.as_chunks();
+        let records = Vec::from_iter(pairs.iter().map(|[checksum, oldest_compatible]| MigrationRecord {
+            checksum: checksum.text().to_owned(),
+            oldest_compatible: oldest_compatible.integer(),
         }));
         Ok(match records.is_empty() {
             true => StoredSchema::Unrecorded,

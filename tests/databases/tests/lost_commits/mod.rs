@@ -199,9 +199,9 @@ async fn t34_second_restore_before_a_release_is_held_too() {
     let orders = Service::start(&cluster, PostgresDatabase::open(&urls[0]).await.unwrap()).await;
     let stock = Service::start(&cluster, PostgresDatabase::open(&urls[1]).await.unwrap()).await;
     let mark = |name: &str| {
-        _ = server
+        server
             .sql(&format!("SELECT pg_create_restore_point('{name}')"), None)
-            .unwrap()
+            .unwrap();
     };
     server.back_up().unwrap();
     mark("first");
