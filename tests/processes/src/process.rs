@@ -21,10 +21,14 @@ pub use rustix::process::Signal;
 /// Returns the path of a workspace binary, located relative to the running test.
 pub fn binary(name: &str) -> PathBuf {
     let mut profile = std::env::current_exe().expect("the test binary's path is available");
-    // A program is in target/<profile>, and a test in target/<profile>/deps.
+    // A program is in target/<profile>, and a test in target/<profile>/build/<package>/<hash>/out.
     profile.pop();
-    if profile.ends_with("deps") {
-        profile.pop();
+    if profile.ends_with("out") {
+        profile = profile
+            .ancestors()
+            .nth(4)
+            .expect("a test is below its profile")
+            .to_owned();
     }
     let mut path = profile.join(name);
     if !path.is_file() {
