@@ -662,7 +662,7 @@ fn header_map(headers: &Headers) -> HeaderMap {
     let parse = |(name, value): (&String, &String)| {
         Some((
             HeaderName::try_from(name).ok()?,
-            HeaderValue::try_from(value).ok()?,
+            HeaderValue::from_bytes(value.as_bytes()).ok()?,
         ))
     };
     // A map panics beyond its capacity.

@@ -219,7 +219,7 @@ fn read_url(setting: &str) -> Result<String, String> {
 fn read_authorization(setting: &str) -> Result<HeaderValue, String> {
     let token = secrets::read("the bearer token", setting)?;
     let mut value = HeaderValue::try_from(format!("Bearer {token}"))
-        .map_err(|_| "the bearer token contains a control character, such as a newline")?;
+        .map_err(|_| "the bearer token contains a control character, such as a newline, or is not ASCII")?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -234,7 +234,11 @@ fn headers(message: &Delivery) -> Result<HeaderMap, SendError> {
         if name.starts_with("ce-") {
             value = utf8_percent_encode(&value, ESCAPED_IN_ATTRIBUTE).to_string();
         }
-        match (HeaderName::try_from(&name), HeaderValue::try_from(value)) {
+        // A value that is not ASCII is accepted only as bytes.
+        match (
+            HeaderName::try_from(&name),
+            HeaderValue::try_from(value.into_bytes()),
+        ) {
             (Ok(name), Ok(value)) if !TRANSPORT_HEADERS.contains(&name.as_str()) => {
                 headers.append(name, value)
             }

@@ -47,8 +47,8 @@ const CACHE_BYTES: usize = 32 << 20;
 /// The history has labels and error messages, so only its owner may read it.
 const FILE_MODE: u32 = 0o600;
 
-/// Bytes of file per byte of rows: pages are half full, and the file doubles when it grows.
-const FILE_OVERHEAD: u64 = 5;
+/// Bytes of file per byte of rows: pages are a third to half full, and the file doubles when it grows.
+const FILE_OVERHEAD: u64 = 6;
 
 /// Bytes of a row besides its strings and its value.
 const ROW_BYTES: usize = 24;

@@ -289,8 +289,7 @@ fn oldest_transactions_are_deleted_by_size_and_by_age() {
         );
     }
     let file_bytes = directory.path().join("history.redb").metadata().unwrap().len();
-    // The size of a file is slightly more than a power of two.
-    assert!(file_bytes <= LIMITS.max_bytes / 100 * 101, "{file_bytes}");
+    assert!(file_bytes <= LIMITS.max_bytes, "{file_bytes}");
     let first = store.coverage().begins_at.unwrap().0 + 1;
     assert!((10_000..25_000).contains(&first), "{first}");
     assert_eq!(search(&store, &label(first - 1), HistoryFilter::All), [0; 0]);
