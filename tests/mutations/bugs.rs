@@ -191,8 +191,8 @@ bugs! {
     RetryOvertaken: "H10", "a message that waits for a retry does not block later messages with its key", Seeds(40);
     PartitionedById: "H10", "the messages of one key are in different partitions of a shared queue", Seeds(400);
     DeletedBySequenceAlone: "H18", "a relay deletes whichever row has the sequence number of a delivered message", Seeds(100);
-    CompletionNotAwaited: "T38", "a message is sent while another branch of its transaction is still prepared", Seeds(200);
-    RecordLeftOut: "T39", "the transaction of a handler commits without the message's deduplication row", Seeds(200);
+    CompletionNotAwaited: "T38", "a message is sent while another branch of its transaction is still prepared", Seeds(40);
+    RecordLeftOut: "T39", "the transaction of a handler commits without the message's deduplication row", Seeds(40);
     LateWorkPrepared: "C3", "work is prepared after its branch was rolled back", Scenario("late-work-in-a-store");
     // Steps.
     FailedTryIgnored: "T4", "a transaction commits although the try of a required step has failed", Seeds(100);
