@@ -64,7 +64,7 @@ jobs:
           cache: on-macos
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: brew install postgresql@18
       - name: Run the README's example
         run: cargo run --locked -p synod-examples --bin order_inventory

@@ -12,46 +12,40 @@ use tokio::process::Command;
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 static GUIDE: LazyLock<String> = LazyLock::new(|| guide("python"));
 
-// The virtual environments of the oldest and the newest supported Python.
-const OLDEST: &str = "venv";
-const NEWEST: &str = "newest";
-
 fn installed(path: &str) -> PathBuf {
     Path::new(&std::env::var("SDK_PYTHON").expect("`./tests/run --integration` sets it")).join(path)
 }
 
-fn adapter(environment: &str) -> Command {
-    let mut python = command(installed(environment).join("bin/python").to_str().unwrap());
+fn adapter() -> Command {
+    let mut python = command(installed("venv/bin/python").to_str().unwrap());
     python.arg(format!("{ROOT}/tests/sdk/python/serve.py"));
     python
 }
 
-fn oldest() -> Command {
-    adapter(OLDEST)
-}
-
-fn newest() -> Command {
-    adapter(NEWEST)
+fn oldest_django() -> Command {
+    let mut python = adapter();
+    python.env("PYTHONPATH", installed("oldest-django"));
+    python
 }
 
 sdk_tests! {
     &GUIDE;
-    psycopg: Postgres "psycopg" oldest [Agent],
-    async_psycopg: Postgres "async-psycopg" oldest [Application],
-    django: Postgres "django" oldest [],
-    django_mariadb: MariaDb "django-pymysql" oldest,
-    django_mysql: MySql "django-mysqlclient" newest [],
-    sqlalchemy: Postgres "flask-sqlalchemy-psycopg" newest,
-    sqlalchemy_mariadb: MariaDb "sqlalchemy-pymysql" oldest [],
-    sqlalchemy_mysql: MySql "sqlalchemy-pymysql" oldest,
-    async_sqlalchemy: Postgres "async-sqlalchemy-psycopg" oldest [Database],
-    async_sqlalchemy_asyncpg: Postgres "async-sqlmodel-asyncpg" newest,
-    async_sqlalchemy_mariadb: MariaDb "async-sqlalchemy-aiomysql" oldest,
+    psycopg: Postgres "psycopg" adapter [Agent],
+    async_psycopg: Postgres "async-psycopg" adapter [Application],
+    django: Postgres "django" adapter [],
+    django_mariadb: MariaDb "django-pymysql" oldest_django,
+    django_mysql: MySql "django-mysqlclient" adapter [],
+    sqlalchemy: Postgres "flask-sqlalchemy-psycopg" adapter,
+    sqlalchemy_mariadb: MariaDb "sqlalchemy-pymysql" adapter [],
+    sqlalchemy_mysql: MySql "sqlalchemy-pymysql" adapter,
+    async_sqlalchemy: Postgres "async-sqlalchemy-psycopg" adapter [Database],
+    async_sqlalchemy_asyncpg: Postgres "async-sqlmodel-asyncpg" adapter,
+    async_sqlalchemy_mariadb: MariaDb "async-sqlalchemy-aiomysql" adapter,
 }
 
-/// Returns a command that runs a script in the SDK's directory, with a virtual environment activated.
-fn in_environment(environment: &str, script: &str) -> Command {
-    let activate = installed(environment).join("bin/activate");
+/// Returns a command that runs a script in the SDK's directory, with the virtual environment activated.
+fn in_environment(script: &str) -> Command {
+    let activate = installed("venv/bin/activate");
     let directory = Path::new(ROOT).join("participant/sdk/python");
     let mut command = shell(&directory, &format!("source {activate:?}; {script}"));
     command
@@ -62,14 +56,16 @@ fn in_environment(environment: &str, script: &str) -> Command {
 
 #[tokio::test]
 async fn own_tests_pass() {
-    pass_with_mariadb(in_environment(OLDEST, "pytest")).await;
+    pass_with_mariadb(in_environment("pytest")).await;
 }
 
 #[tokio::test]
-async fn django_tests_pass_with_mysqlclient_on_the_newest_python() {
+async fn oldest_django_passes_its_tests_with_mysqlclient() {
     let script = "pytest tests/test_django.py tests/test_django_guide.py tests/test_interfaces.py";
-    let mut pytest = in_environment(NEWEST, script);
-    pytest.env("DJANGO_DRIVER", "mysqlclient");
+    let mut pytest = in_environment(script);
+    pytest
+        .env("DJANGO_DRIVER", "mysqlclient")
+        .env("PYTHONPATH", installed("oldest-django"));
     pass_with_mariadb(pytest).await;
 }
 

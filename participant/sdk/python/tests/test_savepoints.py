@@ -1,7 +1,6 @@
 """A savepoint's rollback drops its hooks and reports its other work, and a lock reports the branches before it."""
 
 import contextlib
-import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
@@ -80,13 +79,10 @@ def as_composed(command, name):
 
 
 def as_template(command, name):
-    """Return `t"{SQL(command):q} {name:i}"`, which is a syntax error before Python 3.14."""
-    from string.templatelib import Interpolation, Template
-
-    return Template(Interpolation(SQL(command), format_spec="q"), " ", Interpolation(name, format_spec="i"))
+    return t"{SQL(command):q} {name:i}"
 
 
-@pytest.mark.parametrize("query", [as_bytes, as_composed, *([as_template] if sys.version_info >= (3, 14) else [])])
+@pytest.mark.parametrize("query", [as_bytes, as_composed, as_template])
 @pytest.mark.parametrize("library", ["psycopg", "sqlalchemy"])
 def test_query_that_is_no_string_is_read_like_one(client, proxy, pool, engine, library, query):
     def execute(statement):

@@ -5,14 +5,12 @@
 
 import functools
 from collections.abc import Callable
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, cast
 
 from ._errors import UsageError
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def block_only(create_manager: F) -> F:
+def block_only[F: Callable[..., Any]](create_manager: F) -> F:
     @functools.wraps(create_manager)
     def create_block(*args: Any, **kwargs: Any) -> _Block:
         return _Block(create_manager.__name__, create_manager(*args, **kwargs))

@@ -6,7 +6,7 @@ import inspect
 import ssl
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, overload
 
 from ._agent import Agent
 from ._blocks import block_only
@@ -23,13 +23,7 @@ from ._steps import AsyncStep, Invoke, Phase, Step, StepContext, guard
 from ._transaction import AsyncTransaction, Transaction
 from ._workers import Message, Subscription, Worker, start_workers, stop_workers
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Input = TypeVar("Input")
-Consumer = TypeVar("Consumer", bound=Callable[[Message], object])
-BatchConsumer = TypeVar("BatchConsumer", bound=Callable[[list[Message]], object])
-
-Async = Coroutine[Any, Any, T]
+type Async[T] = Coroutine[Any, Any, T]
 
 
 class _BaseClient:
@@ -41,7 +35,7 @@ class _BaseClient:
         add_client(self._agent)
         install_guards()
 
-    def consumer(
+    def consumer[Consumer: Callable[[Message], object]](
         self,
         topic: str,
         *,
@@ -73,7 +67,7 @@ class _BaseClient:
 
         return register
 
-    def batch_consumer(
+    def batch_consumer[BatchConsumer: Callable[[list[Message]], object]](
         self, topic: str, *, database: str | None = None, concurrency: int = 4, timeout: float | None = None
     ) -> Callable[[BatchConsumer], BatchConsumer]:
         """Like `consumer`, for a handler that applies a list of messages in one local transaction.
@@ -169,10 +163,10 @@ class Client(_BaseClient):
         super().__init__(Blocking(), invoke, address, tls)
 
     @overload
-    def transactional(self, work: Callable[P, T], /) -> Callable[P, T]: ...
+    def transactional[**P, T](self, work: Callable[P, T], /) -> Callable[P, T]: ...
 
     @overload
-    def transactional(
+    def transactional[**P, T](
         self,
         /,
         *,
@@ -230,10 +224,10 @@ class Client(_BaseClient):
             initiator.progress.finish()
 
     @overload
-    def join(self, view: Callable[P, T], /) -> Callable[P, T]: ...
+    def join[**P, T](self, view: Callable[P, T], /) -> Callable[P, T]: ...
 
     @overload
-    def join(
+    def join[**P, T](
         self, /, *, mode: Mode = "required", stale_reads: bool = False
     ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
 
@@ -249,7 +243,7 @@ class Client(_BaseClient):
         """
         return self._join(view, JoinOptions(**options))
 
-    def step(
+    def step[Input, T](
         self, name: str, *, database: str | None = None, concurrency: int = 4, timeout: float | None = None
     ) -> Callable[[Callable[[StepContext, Input], T]], Step[Input, T]]:
         """Define a step by its try. Its input and output are stored as JSON. `workers` confirms and cancels it.
@@ -264,7 +258,7 @@ class Client(_BaseClient):
 
         return define
 
-    def barrier(
+    def barrier[T](
         self,
         step_id: str,
         phase: Phase,
@@ -314,10 +308,10 @@ class AsyncClient(_BaseClient):
         super().__init__(Asyncio(), invoke_async, address, tls)
 
     @overload
-    def transactional(self, work: Callable[P, Awaitable[T]], /) -> Callable[P, Async[T]]: ...
+    def transactional[**P, T](self, work: Callable[P, Awaitable[T]], /) -> Callable[P, Async[T]]: ...
 
     @overload
-    def transactional(
+    def transactional[**P, T](
         self,
         /,
         *,
@@ -354,17 +348,17 @@ class AsyncClient(_BaseClient):
             initiator.progress.finish()
 
     @overload
-    def join(self, view: Callable[P, Awaitable[T]], /) -> Callable[P, Async[T]]: ...
+    def join[**P, T](self, view: Callable[P, Awaitable[T]], /) -> Callable[P, Async[T]]: ...
 
     @overload
-    def join(
+    def join[**P, T](
         self, /, *, mode: Mode = "required", stale_reads: bool = False
     ) -> Callable[[Callable[P, Awaitable[T]]], Callable[P, Async[T]]]: ...
 
     def join(self, view: Any = None, /, **options: Any) -> Any:
         return self._join(view, JoinOptions(**options))
 
-    def step(
+    def step[Input, T](
         self, name: str, *, database: str | None = None, concurrency: int = 4, timeout: float | None = None
     ) -> Callable[[Callable[[StepContext, Input], Awaitable[T]]], AsyncStep[Input, T]]:
         def define(on_try: Callable[[StepContext, Input], Awaitable[T]]) -> AsyncStep[Input, T]:
@@ -374,7 +368,7 @@ class AsyncClient(_BaseClient):
 
         return define
 
-    async def barrier(
+    async def barrier[T](
         self,
         step_id: str,
         phase: Phase,

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from ._errors import UsageError
 from ._io import invoke, run
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from ._savepoints import Savepoint
     from ._scope import Scope
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 # Ends the message of an error in a task that has only inherited a scope's context.
 INHERITANCE_REMEDY = (
@@ -44,12 +42,12 @@ def task_or_thread() -> object:
 class Membership:
     """Permits one task or thread to use a scope."""
 
-    scope: "Scope"
+    scope: Scope
     owner: object = field(default_factory=task_or_thread)
     # Recognizes the threads in which a framework runs parts of the owner's work.
     is_worker_thread: Callable[[], bool] | None = None
     # The savepoints that were open around the call of `share`.
-    savepoints: tuple["Savepoint", ...] = ()
+    savepoints: tuple[Savepoint, ...] = ()
 
     def includes_caller(self) -> bool:
         if self.owner is task_or_thread():
@@ -60,14 +58,14 @@ class Membership:
 membership: ContextVar[Membership | None] = ContextVar("synod_membership", default=None)
 # The membership that the enclosing `outside` block has set aside.
 suspended: ContextVar[Membership | None] = ContextVar("synod_suspended", default=None)
-incoming: ContextVar["IncomingRequest | None"] = ContextVar("synod_request", default=None)
+incoming: ContextVar[IncomingRequest | None] = ContextVar("synod_request", default=None)
 # The local transactions that this code, or the code that started its task, has begun or written in. Some have ended.
-enclosing_transactions: ContextVar[tuple["LocalTransaction", ...]] = ContextVar("synod_enclosing", default=())
+enclosing_transactions: ContextVar[tuple[LocalTransaction, ...]] = ContextVar("synod_enclosing", default=())
 # True while the SDK itself opens, prepares or closes a branch. The guards let those statements pass.
 is_managing_branch: ContextVar[bool] = ContextVar("synod_is_managing_branch", default=False)
 
 
-class setting(Generic[T]):
+class setting[T]:
     """Sets a context variable for a block. A class costs a fraction of a generator, and each script needs one."""
 
     def __init__(self, variable: ContextVar[T], value: T) -> None:
@@ -81,19 +79,19 @@ class setting(Generic[T]):
         self._variable.reset(self._token)
 
 
-def ambient_scope() -> "Scope | None":
+def ambient_scope() -> Scope | None:
     """Return the context's scope. It may have ended, or belong to another task."""
     member = membership.get()
     return member.scope if member else None
 
 
-def waiting_scope() -> "Scope | None":
+def waiting_scope() -> Scope | None:
     """Return the scope that is waiting for the caller's `outside` block to finish."""
     member = suspended.get()
     return member.scope if member and member.includes_caller() else None
 
 
-def require(*, is_async: bool | None = None) -> "Scope":
+def require(*, is_async: bool | None = None) -> Scope:
     """Return the open scope that the caller belongs to."""
     scope = ambient_scope()
     if scope is None:
@@ -125,11 +123,11 @@ def current_owner() -> object:
 
 
 @overload
-def share(work: Awaitable[T], /) -> Coroutine[Any, Any, T]: ...
+def share[T](work: Awaitable[T], /) -> Coroutine[Any, Any, T]: ...
 
 
 @overload
-def share(work: Callable[P, T], /) -> Callable[P, T]: ...
+def share[**P, T](work: Callable[P, T], /) -> Callable[P, T]: ...
 
 
 def share(work: Any, /) -> Any:
@@ -157,7 +155,7 @@ def share(work: Any, /) -> Any:
     return shared
 
 
-def lend_scope(
+def lend_scope[T](
     work: Callable[[], Awaitable[T]], *, is_worker_thread: Callable[[], bool]
 ) -> Callable[[], Coroutine[Any, Any, T]]:
     """Let `work` use the current scope in an event loop. The calling thread must block until it has finished.
@@ -173,7 +171,7 @@ def lend_scope(
     return run_as_member
 
 
-async def _await_shared(scope: "Scope", savepoints: tuple["Savepoint", ...], ticket: object, work: Awaitable[T]) -> T:
+async def _await_shared[T](scope: Scope, savepoints: tuple[Savepoint, ...], ticket: object, work: Awaitable[T]) -> T:
     with _running_shared(Membership(scope, savepoints=savepoints), ticket):
         return await work
 

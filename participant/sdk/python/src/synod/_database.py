@@ -6,7 +6,7 @@ import re
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Any, Generic, Literal, NoReturn, TypeVar, cast
+from typing import Any, Literal, NoReturn, cast
 
 from ._blocks import block_only
 from ._context import (
@@ -226,10 +226,7 @@ class Branch(abc.ABC):
         return bool(self.__scope.shared_work)
 
 
-B = TypeVar("B", bound=Branch)
-
-
-class Database(Generic[B]):
+class Database[B: Branch]:
     """A registered pool. An integration creates one in its `register`, and keeps it for as long as the pool exists.
 
     `name` is the database's name at the agent. `max_connections` is the pool's limit, if it has one.

@@ -151,7 +151,7 @@ class DatabaseFailure:
     fields: dict[str, Any]
 
     @staticmethod
-    def of(error: BaseException) -> "DatabaseFailure | None":
+    def of(error: BaseException) -> DatabaseFailure | None:
         code = _code_of(error)
         if code is None:
             return None

@@ -38,7 +38,7 @@ class WaitingCalls:
     def __len__(self) -> int:
         return len(self._scopes)
 
-    def add(self, scope: "Scope") -> None:
+    def add(self, scope: Scope) -> None:
         with self._lock:
             if scope not in self._scopes and len(self._scopes) >= MAX_WAITING_CALLS:
                 raise RetryableError(
@@ -46,7 +46,7 @@ class WaitingCalls:
                 )
             self._scopes.add(scope)
 
-    def discard(self, scope: "Scope") -> None:
+    def discard(self, scope: Scope) -> None:
         with self._lock:
             self._scopes.discard(scope)
 
@@ -72,7 +72,7 @@ def wait_for_hooks() -> None:
 atexit.register(wait_for_hooks)
 
 
-async def run_hooks_after_commit(scope: "Scope", ending: Reply, on_outcome: Callable[[Outcome], None]) -> None:
+async def run_hooks_after_commit(scope: Scope, ending: Reply, on_outcome: Callable[[Outcome], None]) -> None:
     """Wait for the outcome, given the reply to `end`. A read-only scope has no ticket, and nothing to wait for."""
     outcome = None
     try:

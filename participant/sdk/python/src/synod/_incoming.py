@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from concurrent.futures import Future
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, get_args
 
 from ._agent import TIMEOUT, Agent, AgentLostError, Reply
 from ._context import ambient_scope, enclosing_transactions, incoming, require, setting
@@ -39,8 +39,6 @@ from ._outcome import Outcome
 from ._scope import Scope
 from ._stand_in import stand_in
 from ._tracing import trace_headers
-
-T = TypeVar("T")
 
 CONTEXT_HEADER = "synod-context-bin"
 """Remove this from a request. A service to which a view passed it on would join too, and its vote would be lost."""
@@ -73,7 +71,7 @@ class Verdict:
     """Whether the response goes to a transaction's caller. Any other client may be a stranger."""
 
     @staticmethod
-    def for_exception(exception: BaseException | None) -> "Verdict":
+    def for_exception(exception: BaseException | None) -> Verdict:
         """Return the verdict on an exception that the application has not handled.
 
         It has an `error` if the exception is or wraps one of Synod's, with a status other than the framework's 500.
@@ -335,7 +333,7 @@ class IncomingRequest:
             )
             raise self._error
 
-    async def _join(
+    async def _join[T](
         self, agent: Agent, options: JoinOptions, view: Callable[[], Awaitable[T]], arguments: Sequence[object]
     ) -> T:
         if isinstance(agent.runtime, Asyncio) and not self._allows_async:
@@ -382,7 +380,7 @@ class IncomingRequest:
         return Scope(agent, channel, "callee", opening)
 
 
-async def join(
+async def join[T](
     agent: Agent, options: JoinOptions, view: Callable[[], Awaitable[T]], name: str, arguments: Sequence[object]
 ) -> T:
     outer = ambient_scope()

@@ -4,7 +4,7 @@ import contextlib
 import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseconds
 from ._context import in_scope, incoming, require
@@ -15,8 +15,6 @@ from ._opening import check_opening
 from ._outcome import Progress
 from ._scope import END_GRACE, Scope
 from ._tracing import trace_headers
-
-T = TypeVar("T")
 
 # How many seconds to keep repeating a request that no work has followed. The protocol prescribes these values.
 BEGIN_TIMEOUT = 10.0
@@ -55,7 +53,7 @@ class Initiator:
         self._latest: Scope | None = None
         self._ran_step = False
 
-    async def run(self, work: Callable[[], Awaitable[T]], max_attempts: int) -> T:
+    async def run[T](self, work: Callable[[], Awaitable[T]], max_attempts: int) -> T:
         while True:
             count_before = self._attempt_count
             try:
@@ -230,12 +228,12 @@ async def resolve(agent: Agent, gtid: str) -> bool:
     return bool(reply["outcome"] == "committed")
 
 
-async def _repeat(agent: Agent, send: Callable[[], Awaitable[T]], ends_at: float) -> T:
+async def _repeat[T](agent: Agent, send: Callable[[], Awaitable[T]], ends_at: float) -> T:
     backoff = FIRST_BACKOFF
     while True:
         try:
             return await send()
-        except (RetryableError, InDoubtError):
+        except RetryableError, InDoubtError:
             delay = random.uniform(0, backoff)
             if time.monotonic() + delay >= ends_at:
                 raise

@@ -20,11 +20,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from ._errors import UsageError
 
-T = TypeVar("T")
 Action = Callable[[], Coroutine[Any, Any, None]]
 
 # After this long, the agent terminates the connection that is rolling back.
@@ -72,7 +71,7 @@ class Runtime(Protocol):
     def run_in_background(self, action: Action) -> None:
         """Run `action` in a new thread or task, with a copy of the caller's context variables."""
 
-    async def run_each(self, action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
+    async def run_each[T](self, action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
         """Run an action for each item, concurrently if that needs no threads. None is running when this raises."""
 
     def new_lock(self) -> Lock: ...
@@ -87,7 +86,7 @@ class Runtime(Protocol):
         """Return whether an error is meant for a worker, and is not just a failure of its handler."""
 
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
+def run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Complete a coroutine that never suspends, and return its result."""
     try:
         coroutine.send(None)
@@ -97,7 +96,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     raise TypeError("a synod.Client cannot await; use synod.AsyncClient")
 
 
-async def invoke(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+async def invoke[T](function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
     """Call a blocking function of the application."""
     result = function(*args, **kwargs)
     # The work of such a result would run after the commit, or never.
@@ -108,7 +107,7 @@ async def invoke(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
     return result
 
 
-async def invoke_async(function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T:
+async def invoke_async[T](function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T:
     """Call an async function of the application."""
     result = function(*args, **kwargs)
     if not inspect.isawaitable(result):
@@ -141,7 +140,7 @@ class Blocking:
         context = contextvars.copy_context()
         threading.Thread(target=lambda: context.run(run, action()), name="synod", daemon=True).start()
 
-    async def run_each(self, action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
+    async def run_each[T](self, action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
         for item in items:
             await action(item)
 
@@ -186,7 +185,7 @@ class Asyncio:
     def run_in_background(self, action: Action) -> None:
         self._spawn(action())
 
-    async def run_each(self, action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
+    async def run_each[T](self, action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
         if len(items) == 1:
             return await action(items[0])
         results = await asyncio.gather(*map(action, items), return_exceptions=True)

@@ -55,7 +55,7 @@ class LocalTransaction:
     _unclassified: list[str] | None = None
     _unclassified_length = 0
     # The last code to join this transaction.
-    _task: "weakref.ref[asyncio.Task[Any]] | None" = None
+    _task: weakref.ref[asyncio.Task[Any]] | None = None
     _thread_id = 0
     _request: weakref.ref[Any] | None = None
 

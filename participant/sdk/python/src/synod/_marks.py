@@ -14,9 +14,9 @@ from ._io import invoke, invoke_async, run
 Work = Callable[[], Awaitable[Any]]
 
 # The mark of each function that has been passed to a decorator.
-_undecorated: weakref.WeakKeyDictionary[Callable[..., Any], "ViewMark"] = weakref.WeakKeyDictionary()
+_undecorated: weakref.WeakKeyDictionary[Callable[..., Any], ViewMark] = weakref.WeakKeyDictionary()
 # The marks that no server framework has found on a route, with the names of their functions.
-_unrouted: weakref.WeakKeyDictionary["ViewMark", str] = weakref.WeakKeyDictionary()
+_unrouted: weakref.WeakKeyDictionary[ViewMark, str] = weakref.WeakKeyDictionary()
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ Connect = Callable[[float], Awaitable[Branch]]
 
 
 class PoolWait:
-    def __init__(self, scope: "Scope", database: str | None) -> None:
+    def __init__(self, scope: Scope, database: str | None) -> None:
         self._scope = scope
         self._runtime = scope.agent.runtime
         self._database = database

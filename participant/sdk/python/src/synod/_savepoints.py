@@ -31,7 +31,7 @@ class Effect:
 class Savepoint:
     """An open savepoint, or a library's block that stands for one."""
 
-    _log: "SavepointLog"
+    _log: SavepointLog
     _database: object
     _member: Membership | None
     # Each effect, with the database of a write.

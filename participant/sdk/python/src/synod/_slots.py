@@ -27,7 +27,7 @@ _rank = operator.attrgetter("rank")
 class Slot:
     """A scope's right to one connection, or its request for that. `began_at` is the scope's start, as a Unix time."""
 
-    def __init__(self, slots: "Slots", *, gtid: str, is_initiator: bool, began_at: float, depth: int) -> None:
+    def __init__(self, slots: Slots, *, gtid: str, is_initiator: bool, began_at: float, depth: int) -> None:
         self.slots = slots
         self.gtid = gtid
         self.is_initiator = is_initiator

@@ -15,13 +15,13 @@ Completion = Callable[[bool], Awaitable[None]]
 class StandIn(Protocol):
     """What an integration needs in test mode, where a branch has the engine `"local"` and is never prepared."""
 
-    def redirection(self, database: "Database[Any]") -> Any:
+    def redirection(self, database: Database[Any]) -> Any:
         """Return what the test has passed in place of a database's pool, or None."""
 
     def hold(self, completion: Completion) -> Completion:
         """Call `completion` once the current scope's outcome is known. The result calls it earlier, instead."""
 
-    def record(self, topic: str, body: object, options: "PublishOptions") -> Callable[[], None]:
+    def record(self, topic: str, body: object, options: PublishOptions) -> Callable[[], None]:
         """Record a published message. Call the result if its local transaction or savepoint rolls back."""
 
     def is_mock(self, value: object) -> bool:
@@ -30,7 +30,7 @@ class StandIn(Protocol):
     async def enlist_mock(self) -> None:
         """Let a mock count as the current scope's database."""
 
-    def _connect(self, agent: "Agent") -> "Channel": ...
+    def _connect(self, agent: Agent) -> Channel: ...
 
 
 # The test modes that are on, innermost last. This is global, because servers and test clients start their own threads.

@@ -4,7 +4,7 @@ import contextlib
 import json
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 from ._agent import Agent, AgentLostError, Reply, to_milliseconds
 from ._context import ambient_scope, require
@@ -13,10 +13,6 @@ from ._errors import AbortedError, UsageError, describe, from_reply, in_doubt_fr
 from ._io import run
 from ._opening import check_opening
 from ._scope import Scope, choose_error
-
-Input = TypeVar("Input")
-Output = TypeVar("Output")
-F = TypeVar("F", bound=Callable[..., Any])
 
 Phase = Literal["try", "confirm", "cancel"]
 # Calls a function of the application, and awaits its result if the client is async.
@@ -42,12 +38,12 @@ class _BaseStep:
         self._database, self._invoke = database, invoke
         self._handlers = {"try": on_try}
 
-    def on_confirm(self, handler: F) -> F:
+    def on_confirm[F: Callable[..., Any]](self, handler: F) -> F:
         """Register `handler(step, input, output)`, which runs after the commit. A saga step has none."""
         self._handlers["confirm"] = handler
         return handler
 
-    def on_cancel(self, handler: F) -> F:
+    def on_cancel[F: Callable[..., Any]](self, handler: F) -> F:
         """Register `handler(step, input)`, which must also succeed if the try had no effect."""
         self._handlers["cancel"] = handler
         return handler
@@ -79,7 +75,7 @@ class _BaseStep:
             await self._invoke(self._handlers[step["phase"]], context, *map(json.loads, values))
 
 
-class Step(_BaseStep, Generic[Input, Output]):
+class Step[Input, Output](_BaseStep):
     """An operation that cannot be prepared. Exactly one of confirm and cancel follows a try, at least once."""
 
     def __call__(self, input: Input, /) -> Output:
@@ -87,7 +83,7 @@ class Step(_BaseStep, Generic[Input, Output]):
         return run(self._try(require(is_async=False), input))  # type: ignore[no-any-return]
 
 
-class AsyncStep(_BaseStep, Generic[Input, Output]):
+class AsyncStep[Input, Output](_BaseStep):
     """Like `Step`."""
 
     async def __call__(self, input: Input, /) -> Output:

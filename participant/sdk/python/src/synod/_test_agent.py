@@ -55,7 +55,7 @@ class BarrierRecord:
 class MemoryAgent:
     """The state that the channels of one test mode share."""
 
-    def __init__(self, outer: "MemoryAgent | None") -> None:
+    def __init__(self, outer: MemoryAgent | None) -> None:
         self.redirections: dict[Database[Any], object] = dict(outer.redirections) if outer else {}
         self.is_stopped = False
         self.messages: dict[str, Message] = {}
@@ -99,7 +99,7 @@ class MemoryAgent:
 
         await require().enlist(_mock_database, None, connect)
 
-    def _connect(self, agent: Agent) -> "MemoryChannel":
+    def _connect(self, agent: Agent) -> MemoryChannel:
         return MemoryChannel(self, agent)
 
 

@@ -135,7 +135,7 @@ class Transaction(_BaseTransaction):
     """A global transaction, as its initiator or a called service sees it."""
 
     @classmethod
-    def current(cls) -> "Transaction":
+    def current(cls) -> Transaction:
         return cls(require(is_async=False))
 
     def independent_by(self, key: str | int | UUID) -> None:
@@ -187,7 +187,7 @@ class AsyncTransaction(_BaseTransaction):
     """Like `Transaction`."""
 
     @classmethod
-    def current(cls) -> "AsyncTransaction":
+    def current(cls) -> AsyncTransaction:
         return cls(require(is_async=True))
 
     async def independent_by(self, key: str | int | UUID) -> None:

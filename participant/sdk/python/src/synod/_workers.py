@@ -83,7 +83,7 @@ class Worker:
     """Runs one handler at a time. `spawn` calls its `run` in a new thread or task, and again if a handler hangs."""
 
     def __init__(
-        self, agent: Agent, subscription: Subscription, spawn: Callable[["Worker"], None], *, is_first: bool
+        self, agent: Agent, subscription: Subscription, spawn: Callable[[Worker], None], *, is_first: bool
     ) -> None:
         self._agent = agent
         self._subscription = subscription

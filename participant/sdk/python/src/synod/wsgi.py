@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from . import UsageError
@@ -12,7 +12,6 @@ __all__ = ["EXCEPTION_KEY", "SynodMiddleware", "defer_close_callbacks"]
 
 logger = logging.getLogger("synod")
 
-T = TypeVar("T")
 
 EXCEPTION_KEY = "synod.exception"
 """If a framework turns an unhandled exception into a 500, store the exception in the environment under this key."""
@@ -88,7 +87,7 @@ class SynodMiddleware:
         return _send_problem(start_response, verdict)
 
 
-def defer_close_callbacks(request: IncomingRequest, result: T) -> T:
+def defer_close_callbacks[T](request: IncomingRequest, result: T) -> T:
     """Make the functions that a view has passed to Werkzeug's `call_on_close` depend on the commit."""
     response = result[0] if isinstance(result, tuple) and result else result
     # Werkzeug has no public way to list them.

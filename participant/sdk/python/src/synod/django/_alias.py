@@ -25,8 +25,8 @@ ONLY_IN_TEST_MODE = (
 # The default `min_size` of psycopg's pool, which is also its limit if it has no `max_size`.
 _DEFAULT_POOL_SIZE = 4
 
-registered_aliases: dict[str, "RegisteredAlias"] = {}
-local_aliases: dict[str, "LocalAlias"] = {}
+registered_aliases: dict[str, RegisteredAlias] = {}
+local_aliases: dict[str, LocalAlias] = {}
 
 # The seconds for which the caller, if it is opening a branch, may wait for a connection.
 _checkout_timeout: ContextVar[float | None] = ContextVar("checkout_timeout", default=None)

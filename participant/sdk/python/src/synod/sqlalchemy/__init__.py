@@ -1,7 +1,7 @@
 """The integration for SQLAlchemy 2: PostgreSQL with psycopg 3 or asyncpg, and MySQL and MariaDB."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Unpack, overload
 
 import sqlalchemy
 
@@ -35,11 +35,8 @@ __all__ = [
     "require_commit",
 ]
 
-S = TypeVar("S", bound=Session)
-A = TypeVar("A", bound="AsyncSession")
 
-
-def register(engine: "Engine | AsyncEngine", *, database: str | None = None) -> None:
+def register(engine: Engine | AsyncEngine, *, database: str | None = None) -> None:
     """Register an engine, once, at startup. Inside a scope, it can then be used only through `enlist` or in `outside`.
 
     That includes the engines that `execution_options` derives from it. `database` is its name at the agent, if that
@@ -63,11 +60,11 @@ def enlist(bind: Engine) -> Session: ...
 
 
 @overload
-def enlist(bind: Engine, *, class_: Callable[..., S]) -> S: ...
+def enlist[S: Session](bind: Engine, *, class_: Callable[..., S]) -> S: ...
 
 
 @overload
-def enlist(bind: sessionmaker[S]) -> S: ...
+def enlist[S: Session](bind: sessionmaker[S]) -> S: ...
 
 
 def enlist(bind: Any, *, class_: Any = Session) -> Any:
@@ -89,15 +86,15 @@ def enlist(bind: Any, *, class_: Any = Session) -> Any:
 
 
 @overload
-async def async_enlist(bind: "AsyncEngine") -> "AsyncSession": ...
+async def async_enlist(bind: AsyncEngine) -> AsyncSession: ...
 
 
 @overload
-async def async_enlist(bind: "AsyncEngine", *, class_: type[A]) -> A: ...
+async def async_enlist[A: AsyncSession](bind: AsyncEngine, *, class_: type[A]) -> A: ...
 
 
 @overload
-async def async_enlist(bind: "async_sessionmaker[A]") -> A: ...
+async def async_enlist[A: AsyncSession](bind: async_sessionmaker[A]) -> A: ...
 
 
 async def async_enlist(bind: Any, *, class_: Any = None) -> Any:
@@ -121,7 +118,7 @@ def publish(
 
 
 async def async_publish(
-    session: "AsyncSession | AsyncConnection", topic: str, body: object, **options: Unpack[PublishOptions]
+    session: AsyncSession | AsyncConnection, topic: str, body: object, **options: Unpack[PublishOptions]
 ) -> None:
     """Like `publish`."""
     await _async_publish(session, Publication([(topic, body, options)]))
@@ -137,7 +134,7 @@ def publish_many(
 
 
 async def async_publish_many(
-    session: "AsyncSession | AsyncConnection",
+    session: AsyncSession | AsyncConnection,
     messages: Iterable[OutgoingMessage],
     **options: Unpack[PublishManyOptions],
 ) -> None:
@@ -171,7 +168,7 @@ def _publish(session: object, publication: Publication) -> None:
     publication.send_hint(database.name if database else None)
 
 
-async def _async_publish(session: "AsyncSession | AsyncConnection", publication: Publication) -> None:
+async def _async_publish(session: AsyncSession | AsyncConnection, publication: Publication) -> None:
     if _is_mock(session):
         return _publish(session, publication)
     await session.run_sync(_publish, publication)

@@ -4,7 +4,7 @@ import contextlib
 import dataclasses
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Literal, Self, TypeVar, cast
+from typing import Any, Literal, Self, cast
 
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
@@ -25,12 +25,10 @@ from ..integration import (
 )
 from ._drivers import Driver, MySqlDriver, driver_for, engine_name
 
-T = TypeVar("T")
-
 ENDED = "the work ended the transaction of its enlisted session; to undo only a part of it, use `begin_nested`"
 
 
-def branch_of(connection: object) -> "SessionBranch | None":
+def branch_of(connection: object) -> SessionBranch | None:
     return getattr(connection, "_synod_branch", None)
 
 
@@ -49,7 +47,7 @@ class _Uncommitted:
         self.has_writes = False
         self.calls = None
 
-    def roll_back_to(self, before: "_Uncommitted") -> None:
+    def roll_back_to(self, before: _Uncommitted) -> None:
         self.has_writes &= before.has_writes
         if self.calls is not before.calls:
             self.calls = None
@@ -156,7 +154,7 @@ class SessionBranch(Branch):
             self._root.commit()
         type(self._session).close(self._session)
 
-    async def _call(self, function: Callable[..., T], *args: object) -> T:
+    async def _call[T](self, function: Callable[..., T], *args: object) -> T:
         """Call SQLAlchemy's blocking interface, which an async driver supports only inside a greenlet."""
         if not self.bind.dialect.is_async:
             return function(*args)
@@ -388,7 +386,7 @@ class _SessionOverrides:
             )
         return self._class.connection(self._session, bind_arguments)
 
-    def merge(self, instance: T, **options: Any) -> T:
+    def merge[T](self, instance: T, **options: Any) -> T:
         if instance not in self._session:
             check_object_saved(instance)
         self._is_merging = True

@@ -3,15 +3,13 @@
 import abc
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
 from .. import UsageError, mysql
 from ..integration import EngineName, run_blocking, wrap_method
-
-T = TypeVar("T")
 
 _POSTGRES_DRIVERS = ("psycopg", "asyncpg")
 # MySQL Connector/Python is absent because it reads each reply one statement late after a CALL that returns rows.
@@ -39,7 +37,7 @@ def engine_name(dialect: Dialect) -> EngineName:
     raise UsageError(f"{dialect.name}+{dialect.driver} is not supported; use one of the drivers {drivers}")
 
 
-def driver_for(connection: Connection) -> "Driver":
+def driver_for(connection: Connection) -> Driver:
     classes: dict[str, type[Driver]] = {"psycopg": _Psycopg, "asyncpg": _Asyncpg, "aiomysql": _Aiomysql}
     return classes.get(connection.dialect.driver, MySqlDriver)(connection)
 
@@ -121,7 +119,7 @@ class Driver(abc.ABC):
     @abc.abstractmethod
     async def _execute(self, sql: str) -> str | None: ...
 
-    def _complete(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _complete[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         if self._connection.dialect.is_async:
             return self._dbapi.run_async(lambda _: coroutine)  # type: ignore[no-any-return]
         return run_blocking(coroutine)
@@ -178,7 +176,7 @@ class _Asyncpg(Driver):
         try:
             self._native.add_log_listener(on_message)
             await self._native.execute(sql)
-        except (asyncio.CancelledError, TimeoutError):
+        except asyncio.CancelledError, TimeoutError:
             # SQLAlchemy would wait for the server to close the connection.
             self._native.terminate()
             raise

@@ -164,7 +164,7 @@ class _SharedSqlite:
         self._users: list[PoolProxiedConnection] = []
 
     @staticmethod
-    def of(connection: Connection) -> "_SharedSqlite":
+    def of(connection: Connection) -> _SharedSqlite:
         if "_synod_shares_sqlite" not in vars(connection.dialect):
             vars(connection.dialect)["_synod_shares_sqlite"] = True
             for name in ("do_begin", "do_commit", "do_rollback"):
