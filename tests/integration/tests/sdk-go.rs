@@ -1,8 +1,7 @@
-//! The Go SDK. With the newest Go, its adapter runs under the race detector.
+//! The Go SDK. With the newest libraries, its adapter runs under the race detector.
 
 use std::path::Path;
 use std::sync::LazyLock;
-use std::sync::Once;
 
 use synod_conformance::PrivateServer;
 use synod_processes::process::{binary, command};
@@ -24,21 +23,9 @@ fn newest() -> Command {
     adapter
 }
 
-/// Builds the adapter with the oldest Go and libraries on first use, so that a selection of other tests does not wait for it.
+/// The adapter with the oldest supported libraries.
 fn oldest() -> Command {
-    static BUILD: Once = Once::new();
-    let program = installed("oldest-adapter");
-    BUILD.call_once(|| {
-        let status = std::process::Command::new("go")
-            .args(["build", "-modfile=oldest.mod", "-o", &program, "./adapter"])
-            .current_dir(Path::new(ROOT).join("tests/sdk/go"))
-            .env("GOTOOLCHAIN", "local")
-            // The default of conda-forge's Go is a compiler from there.
-            .env("CC", "cc")
-            .status();
-        assert!(status.unwrap().success(), "cannot build {program}");
-    });
-    command(&program)
+    command(&installed("oldest-adapter"))
 }
 
 sdk_tests! {

@@ -1,6 +1,6 @@
 module synod.example/synod/synodecho4
 
-go 1.22
+go 1.27.0
 
 require (
 	github.com/labstack/echo/v4 v4.10.2

@@ -1,6 +1,6 @@
 module synod.example/synod/synodecho5
 
-go 1.25.0
+go 1.27.0
 
 require (
 	github.com/labstack/echo/v5 v5.3.1

@@ -1,6 +1,6 @@
 module synod.example/synod/synodgin
 
-go 1.22
+go 1.27.0
 
 require (
 	github.com/gin-gonic/gin v1.8.1

@@ -1,6 +1,6 @@
 module synod.example/synod/synodgorm
 
-go 1.22
+go 1.27.0
 
 require (
 	gorm.io/gorm v1.24.2

@@ -1,6 +1,6 @@
 module synod.example/synod/synodgrpc
 
-go 1.22
+go 1.27.0
 
 require (
 	google.golang.org/grpc v1.57.0

@@ -1,6 +1,6 @@
 module synod.example/synod/synodmysql
 
-go 1.22
+go 1.27.0
 
 require (
 	github.com/go-sql-driver/mysql v1.8.1

@@ -1,6 +1,6 @@
 module synod.example/synod/synodpgx
 
-go 1.22
+go 1.27.0
 
 require (
 	github.com/jackc/pgx/v5 v5.7.2

@@ -7,11 +7,13 @@ import (
 	"os"
 	"strings"
 
+	entsql "entgo.io/ent/dialect/sql"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/jmoiron/sqlx"
 	"gorm.io/gorm"
 
+	"synod-tests/ent"
 	"synod-tests/internal"
 	"synod-tests/sqlc/withpgx"
 	"synod-tests/sqlc/withsql"
@@ -36,9 +38,6 @@ type database struct {
 	pool   handle
 	enlist func(ctx context.Context) (handle, error)
 }
-
-// Set if the version of Go can build ent.
-var newEntHandle func(db *sql.DB, engine synod.Engine) handle
 
 // The libraries are pgx and pq, both with sqlc, mysql, and gorm, sqlx and ent on top of pgx or mysql.
 func open(library, name string) database {
@@ -219,4 +218,19 @@ func (h gormHandle) end(_ context.Context, action string) error {
 		return h.db.Commit().Error
 	}
 	return h.db.Rollback().Error
+}
+
+type entHandle struct{ sqlHandle }
+
+func newEntHandle(db *sql.DB, engine synod.Engine) handle {
+	return entHandle{sqlHandle{ent.NewClient(ent.Driver(entsql.OpenDB(string(engine), db))), engine}}
+}
+
+func (h entHandle) save(ctx context.Context, id string) error {
+	return h.db.(*ent.Client).Ledger.Create().SetID(id).Exec(ctx)
+}
+
+func (h entHandle) begin(ctx context.Context) (handle, error) {
+	tx, err := h.db.(*ent.Client).Tx(ctx)
+	return sqlHandle{tx, h.engine}, err
 }

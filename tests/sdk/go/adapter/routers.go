@@ -8,14 +8,18 @@ import (
 	"github.com/gin-gonic/gin"
 	"github.com/go-chi/chi/v5"
 	"github.com/labstack/echo/v4"
+	echo5 "github.com/labstack/echo/v5"
 
 	"synod.example/synod"
 	"synod.example/synod/synodecho4"
+	"synod.example/synod/synodecho5"
 	"synod.example/synod/synodgin"
 	"synod.example/synod/synodhttp"
 )
 
-var routers = map[string]func(*synod.Client) http.Handler{"": newServeMux, "chi": newChi, "echo4": newEcho4, "gin": newGin}
+var routers = map[string]func(*synod.Client) http.Handler{
+	"": newServeMux, "chi": newChi, "echo4": newEcho4, "echo5": newEcho5, "gin": newGin,
+}
 
 var joining = synod.Routes{
 	"POST /join":          synod.Required,
@@ -60,6 +64,28 @@ func newEcho4(client *synod.Client) http.Handler {
 		})
 	}
 	app.POST("/*", func(c echo.Context) error {
+		respond(c.Request().Context(), c.Response(), c.Request())
+		return nil
+	})
+	return app
+}
+
+func newEcho5(client *synod.Client) http.Handler {
+	app := echo5.New()
+	app.Use(synodecho5.Middleware(client, joining))
+	for route := range joining {
+		app.POST(pathOf(route), func(c *echo5.Context) error {
+			status, err := join(c.Request().Context(), c.Request())
+			switch {
+			case err != nil || status == 0:
+				return err
+			case status >= 400:
+				return echo5.NewHTTPError(status, "")
+			}
+			return c.NoContent(status)
+		})
+	}
+	app.POST("/*", func(c *echo5.Context) error {
 		respond(c.Request().Context(), c.Response(), c.Request())
 		return nil
 	})
