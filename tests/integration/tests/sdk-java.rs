@@ -21,11 +21,10 @@ fn installed(path: &str) -> PathBuf {
     Path::new(&std::env::var("SDK_JAVA").expect("`./tests/run --integration` sets it")).join(path)
 }
 
-/// Runs a class of the project `boot3` on the oldest supported JDK, or of `boot4` on the newest.
+/// Runs a class of the project `boot3` or `boot4`.
 fn java(project: &str, class: &str) -> Command {
-    let project = installed(project);
-    let mut java = command_in_path(project.join("jdk/bin/java").to_str().unwrap());
-    java.current_dir(project.join("target"))
+    let mut java = command_in_path("java");
+    java.current_dir(installed(project).join("target"))
         .args(JAVA_OPTIONS.split(' '));
     java.args(["-cp", "classes:dependency/*", class]);
     java
@@ -75,16 +74,7 @@ async fn own_tests_pass() {
 
 #[tokio::test]
 async fn suite_passes_on_boot_3() {
-    run_own_tests(&format!("-Dboot3 -Djvm={:?}", installed("boot3/jdk/bin/java"))).await;
-}
-
-/// Maven itself keeps the system's JDK and certificates.
-#[tokio::test]
-async fn suite_passes_on_the_newest_jdk() {
-    let programs = installed("boot4/jdk/bin");
-    let options =
-        format!("-P '!before-jdk21' -Djvm={programs:?}/java -Dtests.fork -Dtests.javac={programs:?}/javac");
-    run_own_tests(&options).await;
+    run_own_tests("-Dboot3").await;
 }
 
 /// Runs them in a copy, because concurrent builds cannot share a directory.

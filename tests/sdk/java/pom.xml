@@ -6,14 +6,10 @@
   <description>The adapters and the load generator</description>
 
   <properties>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <maven.compiler.parameters>true</maven.compiler.parameters>
     <maven.compiler.proc>none</maven.compiler.proc>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <!-- tests/install.sh links the JDK under test here. Maven itself keeps the system's JDK and certificates. -->
-    <maven.compiler.fork>true</maven.compiler.fork>
-    <maven.compiler.executable>${project.basedir}/jdk/bin/javac</maven.compiler.executable>
-    <jvm>${project.basedir}/jdk/bin/java</jvm>
   </properties>
 
   <profiles>
@@ -71,10 +67,7 @@
   <build>
     <plugins>
       <plugin><artifactId>maven-resources-plugin</artifactId><version>3.5.0</version></plugin>
-      <plugin>
-        <artifactId>maven-compiler-plugin</artifactId><version>3.16.0</version>
-        <configuration><compilerArgs><arg>-J-XX:TieredStopAtLevel=1</arg></compilerArgs></configuration>
-      </plugin>
+      <plugin><artifactId>maven-compiler-plugin</artifactId><version>3.16.0</version></plugin>
       <plugin><artifactId>maven-dependency-plugin</artifactId><version>3.11.0</version></plugin>
     </plugins>
   </build>

@@ -6,15 +6,12 @@
   <description>The SDK's tests. They have a module of their own, because they run on either generation of Spring Boot.</description>
 
   <properties>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <maven.compiler.parameters>true</maven.compiler.parameters>
     <maven.compiler.proc>none</maven.compiler.proc>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <maven.install.skip>true</maven.install.skip>
     <maven.deploy.skip>true</maven.deploy.skip>
-    <!-- These select another compiler for this module alone. -->
-    <tests.fork>false</tests.fork>
-    <tests.javac>javac</tests.javac>
     <!-- The tests run briefly, so the optimizing compiler would only take CPU time. -->
     <argLine>-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xmx400m</argLine>
   </properties>
@@ -66,14 +63,6 @@
         <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-webmvc-test</artifactId></dependency>
       </dependencies>
     </profile>
-    <profile>
-      <!-- Spring Boot 4's own version of jOOQ needs Java 21. -->
-      <id>before-jdk21</id>
-      <activation><jdk>(,21)</jdk></activation>
-      <dependencies>
-        <dependency><groupId>org.jooq</groupId><artifactId>jooq</artifactId><version>3.19.35</version></dependency>
-      </dependencies>
-    </profile>
   </profiles>
 
   <dependencyManagement>
@@ -119,10 +108,7 @@
   <build>
     <plugins>
       <plugin><artifactId>maven-resources-plugin</artifactId><version>3.5.0</version></plugin>
-      <plugin>
-        <artifactId>maven-compiler-plugin</artifactId><version>3.16.0</version>
-        <configuration><fork>${tests.fork}</fork><executable>${tests.javac}</executable></configuration>
-      </plugin>
+      <plugin><artifactId>maven-compiler-plugin</artifactId><version>3.16.0</version></plugin>
       <plugin>
         <artifactId>maven-surefire-plugin</artifactId>
         <version>3.6.1</version>

@@ -53,6 +53,7 @@ public abstract class Operations implements Step<String, Void> {
     private volatile Connection kept;
     private volatile Thread latestInitiator;
 
+    @SuppressWarnings("this-escape") // The step does not run before the workers start.
     protected Operations(Synod synod, DataSource a, DataSource b) {
         this.synod = synod;
         this.databases = Map.of("a", a, "b", b);

@@ -24,6 +24,7 @@ import org.springframework.web.service.invoker.HttpServiceProxyFactory;
 
 /** Posts with the integration's HTTP client, which throws if the status is an error. */
 @Component
+@SuppressWarnings("removal") // Spring Boot 4 deprecates RestTemplate, which Synod still supports.
 class Clients {
     private final BeanFactory beans;
     private final RestTemplate template;
