@@ -18,33 +18,25 @@ fn installed(path: &str) -> PathBuf {
     Path::new(&std::env::var("SDK_TYPESCRIPT").expect("`./tests/run --integration` sets it")).join(path)
 }
 
-fn oldest() -> Command {
-    adapter_on("node")
-}
-
-fn newest() -> Command {
-    adapter_on(&std::env::var("NEWEST_NODE").expect("`./tests/run --integration` sets it"))
-}
-
-fn adapter_on(runtime: &str) -> Command {
-    let mut node = command_in_path(runtime);
+fn adapter() -> Command {
+    let mut node = command_in_path("node");
     node.arg(installed("adapter/adapter.ts"));
     node
 }
 
 sdk_tests! {
     &GUIDE;
-    pg: Postgres "pg express fetch" oldest [Agent],
-    drizzle: Postgres "pg+drizzle express fetch" oldest [Application],
-    prisma: Postgres "pg+prisma express fetch" oldest [Database],
-    mysql2: MariaDb "mysql2 http fetch" oldest [Leader],
-    mysql2_mysql: MySql "mysql2 http fetch" oldest,
-    typeorm: Postgres "pg+typeorm nest-express axios" newest,
-    typeorm_mysql: MySql "mysql2+typeorm-0.3 nest-fastify axios" oldest,
-    kysely: Postgres "pg+kysely hono fetch" newest,
-    kysely_mariadb: MariaDb "mysql2+kysely web fetch" newest,
-    sequelize: Postgres "pg+sequelize fastify fetch" oldest,
-    sequelize_mysql: MySql "mysql2+sequelize fastify axios" newest,
+    pg: Postgres "pg express fetch" adapter [Agent],
+    drizzle: Postgres "pg+drizzle express fetch" adapter [Application],
+    prisma: Postgres "pg+prisma express fetch" adapter [Database],
+    mysql2: MariaDb "mysql2 http fetch" adapter [Leader],
+    mysql2_mysql: MySql "mysql2 http fetch" adapter,
+    typeorm: Postgres "pg+typeorm nest-express axios" adapter,
+    typeorm_mysql: MySql "mysql2+typeorm-0.3 nest-fastify axios" adapter,
+    kysely: Postgres "pg+kysely hono fetch" adapter,
+    kysely_mariadb: MariaDb "mysql2+kysely web fetch" adapter,
+    sequelize: Postgres "pg+sequelize fastify fetch" adapter,
+    sequelize_mysql: MySql "mysql2+sequelize fastify axios" adapter,
 }
 
 #[tokio::test]
@@ -63,7 +55,7 @@ async fn express_with_prisma_commits_together_with_fastapi_and_sqlalchemy() {
         command,
         undetected: &[],
     };
-    let mut world = World::start(with("pg+prisma express fetch", oldest)).await;
+    let mut world = World::start(with("pg+prisma express fetch", adapter)).await;
     rules::check_with(&mut world, with("async-sqlalchemy-psycopg", python)).await;
 }
 

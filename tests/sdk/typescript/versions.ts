@@ -8,7 +8,7 @@ const installed = (name: string): string =>
 /** Returns the versions for these parts of `INTEGRATION`. */
 export function versions(parts: string[]): Record<string, string> {
   const known: Record<string, object> = {
-    node: { 'Node.js': process.versions.node.replace(/\.\d+$/, '') },
+    node: { 'Node.js': process.versions.node.replace(/\..*/, '') },
     pg: { pg: installed('pg') },
     mysql2: { mysql2: installed('mysql2') },
     drizzle: { Drizzle: installed('drizzle-orm') },

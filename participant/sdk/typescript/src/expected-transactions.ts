@@ -6,7 +6,7 @@
  * own callers start next, such as another item of a batch. So it counts only in a function that has received the transaction.
  */
 
-import { AsyncLocalStorage, executionAsyncResource } from 'node:async_hooks';
+import { AsyncLocalStorage } from 'node:async_hooks';
 import {
   awaitingFrames,
   type CallStack,
@@ -28,9 +28,6 @@ export interface Expectation {
 /** Enough for the frames of a library and a few helpers. */
 export const ownerSearchDepth = 12;
 
-/** Node.js 22 keeps the context in a property of the running socket, whose next request or message would inherit it. */
-const leaksToNextCallback = Number.parseInt(process.versions.node, 10) < 24;
-
 /** The latest first. */
 const expectations = new AsyncLocalStorage<readonly Expectation[] | undefined>();
 
@@ -43,9 +40,7 @@ export function addExpectation(library?: string): Expectation {
   const expectation = { library };
   // One that is not open yet is that of code which runs beside the caller.
   const open = expectations.getStore()?.filter(({ transaction }) => transaction?.isOpen()) ?? [];
-  const entered = [expectation, ...open];
-  expectations.enterWith(entered);
-  if (leaksToNextCallback) clearAfterCallback(entered);
+  expectations.enterWith([expectation, ...open]);
   return expectation;
 }
 
@@ -77,11 +72,4 @@ export function findExpectedTransaction(): LocalTransaction | undefined {
 
 export function withoutExpectations<T>(work: () => T): T {
   return expectations.run([], work);
-}
-
-function clearAfterCallback(entered: readonly Expectation[]): void {
-  const resource = executionAsyncResource();
-  if (resource instanceof Promise) return;
-  const key = Object.getOwnPropertySymbols(resource).find((one) => Reflect.get(resource, one) === entered);
-  if (key) queueMicrotask(() => Reflect.set(resource, key, undefined));
 }
