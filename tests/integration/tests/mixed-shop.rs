@@ -90,7 +90,7 @@ async fn launcher_names_each_missing_toolchain() {
         .output(Duration::from_secs(30))
         .await;
     let errors = String::from_utf8_lossy(&output.stderr);
-    for name in ["JDK 17", "Maven", "Go 1.26", "Node.js 22", "Python 3.11"] {
+    for name in ["JDK 25", "Maven 3.10", "Go 1.27", "Node.js 26", "Python 3.15"] {
         assert!(
             errors.contains(&format!("The mixed shop needs {name}")),
             "{errors}"

@@ -2,6 +2,7 @@
   <modelVersion>4.0.0</modelVersion>
   <parent><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-parent</artifactId><version>4.2.0</version><relativePath/></parent>
   <groupId>shop</groupId><artifactId>orders</artifactId><version>1</version>
+  <properties><java.version>25</java.version></properties>
   <dependencies>
     <dependency><groupId>example.synod</groupId><artifactId>synod-spring-boot-starter</artifactId><version>0.1.0</version></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-jdbc</artifactId></dependency>
