@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Installs missing prerequisites from Debian or Ubuntu packages. Sourced by tests/run, tests/lint and the scripts in .ci.
+# Installs missing prerequisites from Debian or Ubuntu packages, or from conda-forge. Sourced by tests/run, tests/lint and the scripts in .ci.
 
 die() {
     echo "$0: $*" >&2
@@ -135,7 +135,7 @@ install_compose() {
     compose_servers=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/compose")
     install_from_conda_forge "$compose_servers/podman" podman=5.8 runc=1.4 docker-compose=5.5.1
     install_from_conda_forge "$compose_servers/postgresql" postgresql=18.6
-    create_python_environment "$compose_servers/venv" 3.11
+    create_python_environment "$compose_servers/venv"
     command -v curl >/dev/null || install_packages curl
     # For the containers' network, its published ports and its host names.
     command -v ip >/dev/null || install_packages iproute2
@@ -161,7 +161,8 @@ install_kafka() {
     export KAFKA_LIBS=$directory/libs
     install_cxx_tools
     install_openssl
-    command -v java >/dev/null || install_packages default-jre-headless
+    install_java
+    install_python
     export CLOUDEVENTS_SDK=$directory/cloudevents-2.2.0
     if [ ! -d "$CLOUDEVENTS_SDK" ]; then
         python3 -m pip --version >/dev/null 2>&1 || install_packages python3-pip
@@ -169,7 +170,6 @@ install_kafka() {
         mv "$CLOUDEVENTS_SDK.partial" "$CLOUDEVENTS_SDK"
     fi
     if [ ! -d "$KAFKA_LIBS" ]; then
-        command -v mvn >/dev/null || install_packages maven
         mkdir -p "$directory"
         cat >"$directory/pom.xml" <<EOF
 <project>
@@ -187,7 +187,7 @@ EOF
             die "cannot download Kafka $version from Maven Central"
         mv "$directory/partial" "$KAFKA_LIBS"
     fi
-    java -cp "$KAFKA_LIBS/*" kafka.Kafka --version 2>/dev/null || die "cannot run Kafka $version; it needs Java 17 or later in PATH"
+    java -cp "$KAFKA_LIBS/*" kafka.Kafka --version 2>/dev/null || die "cannot run Kafka $version"
 }
 
 # conda-forge has no standard library for macOS in the workspace's version of Rust. The toolchain stays out of PATH, where
@@ -265,65 +265,101 @@ install_rabbitmq() {
     command -v rabbitmq-server >/dev/null || die "no rabbitmq-server in $prefix; delete the directory to install it again"
 }
 
-install_python() { python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' || install_packages python3-venv; }
+# The SDKs' languages. Each function keeps the system's version if it is new enough.
 
-# Debian's Node.js is older than the oldest maintained version.
-install_node() { prepend_from_conda_forge nodejs-22.22 nodejs=22.22; }
+# is_at_least VERSION COMMAND...: whether the first version number that the command prints is this one or a later one.
+is_at_least() {
+    [[ $("${@:2}" 2>/dev/null) =~ [0-9]+(\.[0-9]+)* ]] && printf '%s\n' "$1" "${BASH_REMATCH[0]}" | sort --version-sort --check=quiet
+}
+
+# Debian packages `ensurepip` separately, and virtual environments need it.
+install_python() {
+    { is_at_least 3.15 python3 --version && python3 -c 'import ensurepip' 2>/dev/null; } ||
+        prepend_from_conda_forge python-3.15 python=3.15
+}
+
+install_node() { { is_at_least 26 node --version && command -v npm >/dev/null; } || prepend_from_conda_forge nodejs-26 nodejs=26; }
 
 install_java() {
-    command -v javac >/dev/null || install_packages default-jdk-headless
-    command -v mvn >/dev/null || install_packages maven
+    # Maven prefers JAVA_HOME to PATH.
+    if ! is_at_least 25 javac --version || ! is_at_least 25 "${JAVA_HOME:+$JAVA_HOME/bin/}javac" --version; then
+        local prefix
+        prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/openjdk-25")
+        install_from_conda_forge "$prefix" openjdk=25
+        export JAVA_HOME=$prefix/lib/jvm
+        PATH=$JAVA_HOME/bin:$PATH
+    fi
     # Maven runs briefly, so the optimizing compiler would only take CPU time.
     export MAVEN_OPTS='-XX:TieredStopAtLevel=1 -XX:+UseSerialGC'
+    is_at_least 3.10 mvn --batch-mode --version || install_maven
+    # All dependencies are in Maven Central. Maven would also contact each repository that their POMs name.
+    export MAVEN_ARGS=--ignore-transitive-repositories
 }
 
-install_oldest_go() { prepend_from_conda_forge go-1.22 go-nocgo=1.22; }
+# conda-forge has only Maven 3.9, which downloads its successor from Maven Central.
+install_maven() {
+    local version=3.10.3 prefix
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/maven-$version")
+    install_from_conda_forge "$prefix" maven=3.9
+    if [ ! -e "$prefix/unpacked" ]; then
+        env -C "$prefix" bin/mvn --batch-mode --quiet dependency:3.11.0:copy -DoutputDirectory=. \
+            "-Dartifact=org.apache.maven:apache-maven:$version:tar.gz:bin" || die "cannot download Maven $version from Maven Central"
+        tar -xzf "$prefix/apache-maven-$version-bin.tar.gz" -C "$prefix" && touch "$prefix/unpacked"
+    fi
+    PATH=$prefix/apache-maven-$version/bin:$PATH
+}
 
-# Any Go that knows GOTOOLCHAIN downloads and runs the newest, unless that variable is `local`. The race detector needs cgo.
+# conda-forge has only Go 1.26, which downloads its successor from the module proxy. The race detector needs cgo.
 install_go() {
-    [ -n "$(env -u GOTOOLCHAIN go env GOTOOLCHAIN 2>/dev/null)" ] || install_oldest_go
-    unset GOROOT
-    export GOTOOLCHAIN=go1.27.3 CGO_ENABLED=1
+    if ! is_at_least 1.27 env GOTOOLCHAIN=local go version; then
+        local prefix root
+        prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/go-1.26")
+        install_from_conda_forge "$prefix" go-nocgo=1.26
+        unset GOROOT
+        root=$(GOTOOLCHAIN=go1.27.5 "$prefix/bin/go" env GOROOT) || die "cannot download Go 1.27"
+        PATH=$root/bin:$PATH
+    fi
+    export CGO_ENABLED=1
 }
 
-# create_python_environment DIRECTORY VERSION: creates a virtual environment with the Python SDK's locked test packages.
+# create_python_environment DIRECTORY: creates a virtual environment with the Python SDK's locked test packages.
 create_python_environment() {
-    local prefix requirements=participant/sdk/python/tests/requirements.txt
-    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/python-$2")
-    install_from_conda_forge "$prefix" "python=$2"
-    if ! cmp -s "$requirements" "$1/requirements-$2.txt"; then
-        "$prefix/bin/python" -m venv --clear "$1"
+    local requirements=participant/sdk/python/tests/requirements.txt contents
+    install_python
+    contents=$(python3 -c 'import sys; print(sys.base_prefix, sys.version)' && cat "$requirements")
+    if [ "$contents" != "$(cat "$1/installed" 2>/dev/null)" ]; then
+        python3 -m venv --clear "$1"
         "$1/bin/pip" install --quiet --no-deps --requirement "$requirements"
-        cp "$requirements" "$1/requirements-$2.txt"
+        echo "$contents" >"$1/installed"
     fi
     [ "${SYNOD_TEST_NEWEST_LIBRARIES:-}" = 1 ] || return 0
     # The next ordinary run then restores the pinned versions.
-    rm "$1/requirements-$2.txt"
+    rm "$1/installed"
     "$1/bin/pip" install --quiet --upgrade djangorestframework Flask-SQLAlchemy sqlmodel
     # In the same command, a package's upper bound would hold these back. SQLModel excludes SQLAlchemy's next minor version.
     "$1/bin/pip" install --quiet --upgrade Django 'psycopg[binary,pool]' SQLAlchemy
     "$1/bin/pip" list --format freeze | grep -iE '^(django|flask-sqlalchemy|psycopg|sqlalchemy)=='
 }
 
-# Builds the SDK's wheel, and installs it in SDK_PYTHON/venv, which has the oldest supported Python.
+# Builds the SDK's wheel, and installs it in SDK_PYTHON/venv.
 install_sdk-python() {
     export SDK_PYTHON
     SDK_PYTHON=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/python")
     append_mysql_to_path
-    create_python_environment "$SDK_PYTHON/venv" 3.11
+    create_python_environment "$SDK_PYTHON/venv"
     rm -f "$SDK_PYTHON"/*.whl
     "$SDK_PYTHON/venv/bin/pip" wheel --quiet --no-build-isolation --wheel-dir "$SDK_PYTHON" participant/sdk/python
     "$SDK_PYTHON/venv/bin/pip" install --quiet --force-reinstall "$SDK_PYTHON"/*.whl
 }
 
-# Installs the wheel in SDK_PYTHON/newest too, with mysqlclient.
-install_other_runtimes_of_sdk-python() {
-    install_python # The tutorial uses the system's.
-    create_python_environment "$SDK_PYTHON/newest" 3.15
+# Adds mysqlclient, and puts the oldest supported Django in SDK_PYTHON/oldest-django, which tests name in PYTHONPATH.
+install_extras_of_sdk-python() {
+    local pip=("$SDK_PYTHON/venv/bin/pip" install --quiet --no-deps)
     # mysqlclient has no wheels for Linux, so the SDK's own tests do not require it.
     pkg-config --exists libmariadb || pkg-config --exists mysqlclient || install_packages libmariadb-dev pkg-config
-    "$SDK_PYTHON/newest/bin/pip" install --quiet mysqlclient==2.3.2
-    "$SDK_PYTHON/newest/bin/pip" install --quiet --force-reinstall "$SDK_PYTHON"/*.whl
+    "${pip[@]}" mysqlclient==2.3.2
+    rm -rf "$SDK_PYTHON/oldest-django"
+    "${pip[@]}" --target "$SDK_PYTHON/oldest-django" Django==5.2.20
 }
 
 install_sdk-typescript() {
@@ -334,7 +370,7 @@ install_sdk-typescript() {
 }
 
 # build_typescript_projects DIRECTORY: builds the SDK's tarball in DIRECTORY/sdk, and installs it with the locked packages in
-# DIRECTORY/adapter. Puts the oldest supported Node.js in PATH.
+# DIRECTORY/adapter. Puts Node.js in PATH.
 build_typescript_projects() {
     local name
     install_node
@@ -350,14 +386,8 @@ build_typescript_projects() {
     env -C "$1/adapter" npm run --silent generate
 }
 
-# NEWEST_NODE names the newest Node.js.
-install_other_runtimes_of_sdk-typescript() {
-    local newest
-    newest=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/nodejs-26.10")
-    install_from_conda_forge "$newest" nodejs=26.10
-    export NEWEST_NODE=$newest/bin/node
-    [ -n "${SDK_PYTHON:-}" ] || install_sdk-python # One test uses both.
-}
+# One test uses both SDKs.
+install_extras_of_sdk-typescript() { [ -n "${SDK_PYTHON:-}" ] || install_sdk-python; }
 
 # copy_node_project SOURCE DIRECTORY: replaces the directory's files with the project's, but keeps its installed packages.
 copy_node_project() {
@@ -378,19 +408,15 @@ install_sdk-java() {
     cp -r participant/sdk/java "$SDK_JAVA/sdk"
     rm -rf "$SDK_JAVA"/sdk/*/target
     mvn --batch-mode --quiet --file "$SDK_JAVA/sdk" -DskipTests install
-    build_java_adapters boot4 25
+    build_java_adapters boot4
 }
 
-install_other_runtimes_of_sdk-java() { build_java_adapters boot3 17; }
+install_extras_of_sdk-java() { build_java_adapters boot3; }
 
-# build_java_adapters PROFILE JDK: builds them in SDK_JAVA/PROFILE, whose link `jdk` leads to that version of the JDK.
+# build_java_adapters PROFILE: builds them in SDK_JAVA/PROFILE.
 build_java_adapters() {
-    local prefix project=$SDK_JAVA/$1
-    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/openjdk-$2")
-    install_from_conda_forge "$prefix" "openjdk=$2"
-    cp -r tests/sdk/java "$project"
-    ln -s "$prefix/lib/jvm" "$project/jdk"
-    mvn --batch-mode --quiet --file "$project" --activate-profiles "$1" compile dependency:copy-dependencies -DincludeScope=runtime
+    cp -r tests/sdk/java "$SDK_JAVA/$1"
+    mvn --batch-mode --quiet --file "$SDK_JAVA/$1" --activate-profiles "$1" compile dependency:copy-dependencies -DincludeScope=runtime
 }
 
 # Builds the adapter, with the race detector, in SDK_GO. Adds MySQL to PATH.
@@ -403,7 +429,15 @@ install_sdk-go() {
     go -C tests/sdk/go build -race -o "$SDK_GO/" ./adapter
 }
 
-install_other_runtimes_of_sdk-go() { install_oldest_go; }
+# Builds a second adapter with the oldest supported versions of GORM, gin, echo and the drivers.
+install_extras_of_sdk-go() {
+    local modfile=-modfile=$SDK_GO/oldest.mod
+    cp tests/sdk/go/go.mod "$SDK_GO/oldest.mod"
+    cp tests/sdk/go/go.sum "$SDK_GO/oldest.sum"
+    go -C tests/sdk/go get "$modfile" gorm.io/{gorm@v1.24.2,driver/mysql@v1.4.4,driver/postgres@v1.4.6} \
+        github.com/{gin-gonic/gin@v1.8.1,labstack/echo/v4@v4.10.2,jackc/pgx/v5@v5.7.2,go-sql-driver/mysql@v1.8.1}
+    go -C tests/sdk/go build "$modfile" -mod=mod -o "$SDK_GO/oldest-adapter" ./adapter
+}
 
 install_production() {
     install_sdk-python
