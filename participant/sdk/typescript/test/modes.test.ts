@@ -49,7 +49,7 @@ const subjects: Record<string, { open(): Store | Promise<Store>; database?: Test
   TypeORM: { open: () => openTypeorm({ type: 'postgres', url: postgres.url }), database: postgres },
   Sequelize: { open: () => openSequelize(postgres.url), database: postgres },
   'TypeORM on SQLite': { open: openSqlite },
-  'Sequelize on SQLite': { open: () => openSequelize('sqlite::memory:') },
+  'Sequelize on SQLite': { open: () => openSequelize() },
 };
 
 interface World {

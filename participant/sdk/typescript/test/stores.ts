@@ -158,9 +158,13 @@ export async function openTypeorm(options: DataSourceOptions): Promise<Store> {
   };
 }
 
-export function openSequelize(url: string): Store {
-  const dialectModule = url.startsWith('sqlite') ? sqlite3 : undefined;
-  const sequelize = withSequelize.register(new Sequelize(url, { dialectModule, logging: false }));
+/** Without a URL, it uses SQLite in memory. Node.js rejects Sequelize's URL for that. */
+export function openSequelize(url?: string): Store {
+  const sequelize = withSequelize.register(
+    url
+      ? new Sequelize(url, { logging: false })
+      : new Sequelize({ dialect: 'sqlite', storage: ':memory:', dialectModule: sqlite3, logging: false }),
+  );
   let transaction: Awaited<ReturnType<Sequelize['transaction']>> | undefined;
   return {
     target: sequelize,
