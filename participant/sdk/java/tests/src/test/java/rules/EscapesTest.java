@@ -241,10 +241,16 @@ class EscapesTest {
         ThreadPoolExecutor pool = beans.getBean("threadPool", ThreadPoolExecutor.class);
         assertTaskEscapes(pool::submit);
         assertTaskEscapes(task -> pool.submit(Executors.callable(task)));
-        assertTaskEscapes(
-                task -> beans.getBean(ScheduledExecutorService.class).schedule(task, 1, TimeUnit.MILLISECONDS));
+        assertTaskEscapes(task ->
+                beans.getBean("timer", ScheduledExecutorService.class).schedule(task, 1, TimeUnit.MILLISECONDS));
         List<Callable<Integer>> inserts = List.of(() -> db.update(INSERT, 1));
         assertThatThrownBy(() -> synod.transaction(() -> pool.invokeAll(inserts)))
+                .isInstanceOf(UsageException.class);
+
+        ForkJoinPool forkJoin = beans.getBean("forkJoin", ForkJoinPool.class);
+        assertTaskEscapes(task -> forkJoin.schedule(task, 1, TimeUnit.MILLISECONDS));
+        assertTaskEscapes(task -> forkJoin.submitWithTimeout(Executors.callable(task), 1, TimeUnit.MINUTES, null));
+        assertThatThrownBy(() -> synod.transaction(() -> forkJoin.invokeAllUninterruptibly(inserts)))
                 .isInstanceOf(UsageException.class);
     }
 

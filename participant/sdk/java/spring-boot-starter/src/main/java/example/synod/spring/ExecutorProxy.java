@@ -30,8 +30,16 @@ import org.springframework.util.ClassUtils;
  */
 final class ExecutorProxy implements MethodInterceptor {
     /** The methods whose first argument is a task that runs once, or a collection of those. */
-    private static final Set<String> SUBMITTING_METHODS =
-            Set.of("execute", "submit", "submitCompletable", "submitListenable", "invokeAll", "invokeAny", "schedule");
+    private static final Set<String> SUBMITTING_METHODS = Set.of(
+            "execute",
+            "submit",
+            "submitCompletable",
+            "submitListenable",
+            "submitWithTimeout",
+            "invokeAll",
+            "invokeAllUninterruptibly",
+            "invokeAny",
+            "schedule");
 
     /** Spring defines a proxy in the package of its superclass, and those of the JDK are closed. */
     private static final Map<Class<?>, Class<?>> OPEN_SUBCLASSES = Map.of(
