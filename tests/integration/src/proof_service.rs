@@ -1,6 +1,6 @@
 //! A relay or a consumer of [`synod_integration::proof`], which runs in its own process so that the test can kill it.
 //!
-//! Usage: `proof_service relay|consumer DATABASE ANNOUNCEMENTS BROKER ARGUMENT...`.
+//! Usage: `proof_service relay|consumer DATABASE ANNOUNCEMENTS BROKER ARGUMENT...`. A relay reads `SYNOD_ENDPOINTS`.
 
 use synod::BoxError;
 use synod_integration::proof::service::Service;

@@ -220,7 +220,7 @@ pub(super) fn title(gtid: Gtid, labels: &[Label]) -> Html {
 pub(super) fn message_link(id: &str) -> Html {
     let search = query_value(&format!("{MESSAGE_LABEL}={id}"));
     html! {
-        a title="Find the transactions that this message has started" href={ "/transactions?search=" (search) } { code { (id) } }
+        a title="Find the transactions that this message has started, if its consumer is transactional" href={ "/transactions?search=" (search) } { code { (id) } }
     }
 }
 

@@ -159,7 +159,7 @@ fn dead_letter_row(card_id: &str, message: &v1::StoredMessage, detail: &Html) ->
     Row {
         id: format!("{card_id}/{}", message.sequence),
         cells: [
-            history::message_link(&message.id),
+            html! { code { (message.id) } },
             html! { (message.consumer) },
             html! { (message.topic) },
             html! { (String::from_utf8_lossy(&message.key)) },
@@ -169,6 +169,9 @@ fn dead_letter_row(card_id: &str, message: &v1::StoredMessage, detail: &Html) ->
         detail: html! {
             @if let Some(origin) = message.gtid.as_deref().and_then(|gtid| published(parse_gtid(gtid)?, message)) {
                 p { "This is " (message_title(&origin)) ", from the transaction " (history::link(origin.gtid)) }
+            }
+            @if message.step.is_none() {
+                p.muted { "If its consumer is transactional, its attempts have the label " code { "message=" } (history::message_link(&message.id)) }
             }
             (detail)
         },

@@ -49,6 +49,7 @@ pub trait Broker {
 struct Instances {
     role: &'static str,
     arguments: Vec<String>,
+    coordinator: String,
     /// Holds the logs, and the file in which the instances announce slow messages.
     directory: PathBuf,
     processes: Vec<ChildProcess>,
@@ -67,8 +68,9 @@ pub async fn run(broker: &mut impl Broker) {
     let consumer = open(&consumer_url, writers::CONSUMER_TABLES).await;
     let coordinator = Coordinator::start().await.unwrap();
 
-    let mut relays = Instances::start("relay", &producer_url, broker, directory.clone()).await;
-    let mut consumers = Instances::start("consumer", &consumer_url, broker, directory.clone()).await;
+    let mut relays = Instances::start("relay", &producer_url, broker, &coordinator, directory.clone()).await;
+    let mut consumers =
+        Instances::start("consumer", &consumer_url, broker, &coordinator, directory.clone()).await;
     let mut writers = Writers::start(&coordinator, &producer, &consumer).await;
     for _ in 0..ROUND_COUNT {
         for _ in 0..2 {
@@ -183,13 +185,20 @@ async fn numbers_by_key(pool: &PgPool, sql: &'static str) -> BTreeMap<String, Ve
 
 impl Instances {
     /// Starts two instances.
-    async fn start(role: &'static str, database: &str, broker: &impl Broker, directory: PathBuf) -> Self {
+    async fn start(
+        role: &'static str,
+        database: &str,
+        broker: &impl Broker,
+        coordinator: &Coordinator,
+        directory: PathBuf,
+    ) -> Self {
         let announcements = directory.join(role);
         fs::write(&announcements, "").unwrap();
         let arguments = [role, database, announcements.to_str().unwrap()].map(str::to_owned);
         let mut instances = Self {
             role,
             arguments: arguments.into_iter().chain(broker.service_arguments()).collect(),
+            coordinator: coordinator.address().to_owned(),
             directory,
             processes: Vec::new(),
         };
@@ -200,7 +209,9 @@ impl Instances {
 
     async fn add(&mut self) {
         let mut service = command("proof_service");
-        service.args(&self.arguments);
+        service
+            .args(&self.arguments)
+            .env("SYNOD_ENDPOINTS", &self.coordinator);
         let mut process = ChildProcess::start(self.role, service, &self.directory);
         process.line("ready").await;
         self.processes.push(process);

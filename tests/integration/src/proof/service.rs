@@ -8,10 +8,10 @@ use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use synod::BoxError;
 use synod::inbox::{Inbox, InboxError};
 use synod::outbox::{Consumer, Delivery, Outbox, SendError, Sink};
 use synod::stores::postgres::PostgresDatabase;
+use synod::{BoxError, Participant};
 use tokio::time::sleep;
 
 use super::TOPIC;
@@ -49,7 +49,10 @@ impl Service {
     pub async fn relay(self, sink: impl Sink) -> Result<(), BoxError> {
         let announcements = self.announcements;
         let consumer = Consumer::new("broker", PausingSink { sink, announcements }).topic(TOPIC);
-        serve(Outbox::builder(&self.store).consumer(consumer).open().await?).await
+        // Some messages are from global transactions, whose completion only the coordinator knows.
+        let participant = Participant::from_env()?.connect().await?;
+        let database = participant.attach(self.store).await?;
+        serve(Outbox::builder(&database).consumer(consumer).open().await?).await
     }
 
     /// Opens the inbox and the source, which feeds it, until stdin is closed.
