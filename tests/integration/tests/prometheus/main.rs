@@ -116,7 +116,8 @@ async fn explain_calls_to_the_stopped_service(shop: &Deployment) {
         shop.prometheus.alert(alert).await
     })
     .await;
-    let call = format!("{}/reservations", shop.inventory_address());
+    // The history has no paths, and a stopped service cannot name its route.
+    let call = format!("POST http://{}/… failed", shop.inventory_address());
     shop.console
         .wait_for_page("/transactions?filter=aborted&search=order%3Do-18", &[&call])
         .await;
