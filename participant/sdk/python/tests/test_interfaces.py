@@ -1,5 +1,6 @@
 import ast
 import importlib.util
+import inspect
 import sys
 from pathlib import Path
 from unittest import mock
@@ -135,3 +136,12 @@ def test_unsupported_version_is_named(monkeypatch, module, library, versions):
         monkeypatch.setattr(f"{library.lower()}.__version__", version)
         with pytest.raises(synod.UsageError, match=f"{library} {version} is not supported"):
             importlib.import_module(f"synod.{module}")
+
+
+@pytest.mark.parametrize("module", [synod, synod.integration, synod.psycopg, synod.sqlalchemy])
+def test_public_signatures_can_be_inspected(module):
+    exports = [getattr(module, name) for name in module.__all__]
+    methods = [member for export in exports if inspect.isclass(export) for member in vars(export).values()]
+    for function in filter(inspect.isfunction, exports + methods):
+        if not function.__name__.startswith("_"):
+            assert len(inspect.signature(function).parameters) >= inspect.unwrap(function).__code__.co_argcount

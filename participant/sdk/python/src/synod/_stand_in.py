@@ -1,5 +1,8 @@
 """The seam through which `synod.testing.TestMode` replaces the agent. Nothing else fills it."""
 
+# ruff: noqa: UP037
+# Public functions quote the names that only type checkers import, because `inspect.signature` evaluates the others.
+
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -15,13 +18,13 @@ Completion = Callable[[bool], Awaitable[None]]
 class StandIn(Protocol):
     """What an integration needs in test mode, where a branch has the engine `"local"` and is never prepared."""
 
-    def redirection(self, database: Database[Any]) -> Any:
+    def redirection(self, database: "Database[Any]") -> Any:
         """Return what the test has passed in place of a database's pool, or None."""
 
     def hold(self, completion: Completion) -> Completion:
         """Call `completion` once the current scope's outcome is known. The result calls it earlier, instead."""
 
-    def record(self, topic: str, body: object, options: PublishOptions) -> Callable[[], None]:
+    def record(self, topic: str, body: object, options: "PublishOptions") -> Callable[[], None]:
         """Record a published message. Call the result if its local transaction or savepoint rolls back."""
 
     def is_mock(self, value: object) -> bool:

@@ -1,5 +1,8 @@
 """The integration for SQLAlchemy 2: PostgreSQL with psycopg 3 or asyncpg, and MySQL and MariaDB."""
 
+# ruff: noqa: UP037
+# Public functions quote the names that only type checkers import, because `inspect.signature` evaluates the others.
+
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Unpack, overload
 
@@ -36,7 +39,7 @@ __all__ = [
 ]
 
 
-def register(engine: Engine | AsyncEngine, *, database: str | None = None) -> None:
+def register(engine: "Engine | AsyncEngine", *, database: str | None = None) -> None:
     """Register an engine, once, at startup. Inside a scope, it can then be used only through `enlist` or in `outside`.
 
     That includes the engines that `execution_options` derives from it. `database` is its name at the agent, if that
@@ -118,7 +121,7 @@ def publish(
 
 
 async def async_publish(
-    session: AsyncSession | AsyncConnection, topic: str, body: object, **options: Unpack[PublishOptions]
+    session: "AsyncSession | AsyncConnection", topic: str, body: object, **options: Unpack[PublishOptions]
 ) -> None:
     """Like `publish`."""
     await _async_publish(session, Publication([(topic, body, options)]))
@@ -134,7 +137,7 @@ def publish_many(
 
 
 async def async_publish_many(
-    session: AsyncSession | AsyncConnection,
+    session: "AsyncSession | AsyncConnection",
     messages: Iterable[OutgoingMessage],
     **options: Unpack[PublishManyOptions],
 ) -> None:
