@@ -1,10 +1,12 @@
 //! The messages of the global deadlock detector (T28).
 //!
-//! Each participant reports which transactions its own branches are waiting for. The leader combines the reports in a
-//! wait-for graph, and names one victim for each cycle. None of this is logged, and no outcome depends on it.
+//! Each participant reports which transactions its own branches are waiting for, and which claims on fenced locks are
+//! theirs. The leader combines the reports in a wait-for graph, and names one victim for each cycle. None of this is logged,
+//! and no outcome depends on it.
 
 use crate::database::Database;
-use crate::ids::{BranchId, Gtid, ResourceId};
+use crate::ids::{BranchId, ClaimId, Gtid, LeaseId, ResourceId};
+use crate::locks::LockName;
 use alloc::vec::Vec;
 use core::fmt;
 use core::time::Duration;
@@ -39,11 +41,26 @@ pub struct WaitReport {
     pub wait: Option<Wait>,
 }
 
+/// Says that a transaction is waiting for a claim, or that its claim is granted. The leader knows which of the two holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ClaimReport {
+    pub gtid: Gtid,
+    pub lease: LeaseId,
+    pub claim: ClaimId,
+}
+
+/// What a transaction in a [`Cycle`] is waiting for.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum WaitTarget {
+    Database(Database, WaitKind),
+    FencedLock(LockName),
+}
+
 /// One wait of a [`Cycle`]. Its waiter is the blocker of the previous one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CycleWait {
-    pub database: Database,
-    pub wait: Wait,
+    pub target: WaitTarget,
+    pub blocker: Gtid,
 }
 
 /// The waits of a deadlock, beginning with that of its victim. At most [`MAX_CYCLE_WAITS`].
@@ -57,10 +74,10 @@ impl Cycle {
         fmt::from_fn(move |f| {
             for (index, one) in self.0.iter().enumerate() {
                 let waiter = if index == 0 { "this transaction" } else { ", which" };
-                write!(f, "{waiter} waited for {one}, behind ")?;
-                match one.wait.blocker == victim {
+                write!(f, "{waiter} waited for {}, behind ", one.target)?;
+                match one.blocker == victim {
                     true => f.write_str("this transaction")?,
-                    false => write!(f, "the transaction {}", one.wait.blocker)?,
+                    false => write!(f, "the transaction {}", one.blocker)?,
                 }
             }
             Ok(())
@@ -68,13 +85,15 @@ impl Cycle {
     }
 }
 
-/// Formats as "a lock in orders" or "a connection to orders".
-impl fmt::Display for CycleWait {
+/// Formats as "a lock in orders", "a connection to orders" or "the lock `billing`".
+impl fmt::Display for WaitTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let database = self.database.name_or_id();
-        match self.wait.kind {
-            WaitKind::Lock => write!(f, "a lock in {database}"),
-            WaitKind::Connection => write!(f, "a connection to {database}"),
+        match self {
+            Self::Database(database, WaitKind::Lock) => write!(f, "a lock in {}", database.name_or_id()),
+            Self::Database(database, WaitKind::Connection) => {
+                write!(f, "a connection to {}", database.name_or_id())
+            }
+            Self::FencedLock(name) => write!(f, "the lock `{name}`"),
         }
     }
 }

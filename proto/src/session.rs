@@ -3,7 +3,7 @@
 
 use crate::auth::Identity;
 use crate::database::Database;
-use crate::deadlock::{Cycle, WaitReport};
+use crate::deadlock::{ClaimReport, Cycle, WaitReport};
 use crate::history::{Blocker, DeliveryReport, EncodedReport, HistoryPage, HistoryQuery};
 use crate::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, InstanceTag, ReplicaId, RequestId,
@@ -263,6 +263,8 @@ pub enum SessionRequest {
     Progress(Progress),
     /// Updates the wait-for graph (T28). Has no response.
     Waiting(WaitReport),
+    /// Tells the deadlock detector which transaction a claim belongs to. There is no response.
+    Claimed(ClaimReport),
     /// Reports to the leader's history what a database's relays have delivered. Has no response.
     MessagesDelivered {
         resource: ResourceId,
@@ -354,6 +356,7 @@ impl SessionRequest {
             | Self::Loss(_)
             | Self::Progress(_)
             | Self::Waiting(_)
+            | Self::Claimed(_)
             | Self::MessagesDelivered { .. }
             | Self::Voted(_) => None,
         }

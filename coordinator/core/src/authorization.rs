@@ -120,6 +120,7 @@ impl Action {
             }
             | SessionRequest::MessagesDelivered { .. }
             | SessionRequest::Waiting(_)
+            | SessionRequest::Claimed(_)
             | SessionRequest::Progress(_) => Self::RunTransactions,
             SessionRequest::Attach { resources, .. } if resources.is_empty() => Self::OpenSession,
             SessionRequest::Attach { .. } => Self::AttachDatabase,

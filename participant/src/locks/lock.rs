@@ -9,7 +9,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use synod_proto::command::RequiredLock;
-use synod_proto::ids::{ClaimId, FencingToken, Version};
+use synod_proto::ids::{FencingToken, Version};
 use synod_proto::locks::{LockClaim, LockCommand, LockMode, LockName, LockServiceResponse};
 use tokio_util::sync::CancellationToken;
 
@@ -17,6 +17,7 @@ use super::error::unexpected;
 use super::lease::{LeaseInner, REQUEST_TIMEOUT, change, name};
 use super::values::put;
 use super::{Lease, LockError, LockLost};
+use crate::session::ClaimStatus;
 
 /// Timeout of a blocking lock request; effectively infinite.
 const UNBOUNDED_WAIT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -24,6 +25,9 @@ const UNBOUNDED_WAIT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// A lock request. Await it to acquire the lock.
 ///
 /// Dropping the future cancels the wait, and releases the lock if it was just granted.
+///
+/// In the work of [`transaction`](crate::Participant::transaction) or of a callee, the wait belongs to that transaction. The work
+/// is cancelled if it is still waiting at the deadline, or if it becomes the victim of a [deadlock](crate::Error::Deadlock).
 #[derive(Clone, Debug)]
 #[must_use = "a claim is made when it is awaited"]
 pub struct LockAcquisition<'a> {
@@ -80,7 +84,7 @@ impl<'a> LockAcquisition<'a> {
         let (claim, lost) = lease.claim();
         let mut held = ClaimGuard {
             lease: lease.clone(),
-            claim,
+            status: ClaimStatus::begin(lease.id, claim),
             names: names.clone(),
             token: FencingToken(0),
             granted_at: Instant::now(),
@@ -102,6 +106,7 @@ impl<'a> LockAcquisition<'a> {
         };
         match response {
             LockServiceResponse::Acquired(token) => {
+                held.status.on_granted();
                 held.token = token;
                 held.granted_at = Instant::now();
                 Ok(Some(Lock { held: Arc::new(held) }))
@@ -132,7 +137,7 @@ impl<'a> IntoFuture for LockAcquisition<'a> {
 /// Guard that releases a pending or granted claim when dropped.
 struct ClaimGuard {
     lease: Arc<LeaseInner>,
-    claim: ClaimId,
+    status: Arc<ClaimStatus>,
     names: Vec<LockName>,
     token: FencingToken,
     granted_at: Instant,
@@ -143,7 +148,7 @@ struct ClaimGuard {
 impl Drop for ClaimGuard {
     fn drop(&mut self) {
         if !self.is_released {
-            self.lease.release(self.claim);
+            self.lease.release(self.status.id);
         }
     }
 }
@@ -172,6 +177,10 @@ impl Lock {
     #[must_use]
     pub fn token(&self) -> FencingToken {
         self.held.token
+    }
+
+    pub(crate) fn status(&self) -> &Arc<ClaimStatus> {
+        &self.held.status
     }
 
     pub(crate) fn granted_at(&self) -> Instant {
@@ -215,7 +224,7 @@ impl Lock {
         match Arc::try_unwrap(self.held) {
             Ok(mut held) => {
                 held.is_released = true;
-                held.lease.release_and_wait(held.claim).await
+                held.lease.release_and_wait(held.status.id).await
             }
             Err(_still_shared) => Ok(()),
         }

@@ -23,7 +23,7 @@ use synod_participant_core::session::{
 };
 use synod_participant_core::transaction::{AbortSubmission, CommitSubmission};
 use synod_proto::database::Database;
-use synod_proto::deadlock::WaitReport;
+use synod_proto::deadlock::{ClaimReport, WaitReport};
 use synod_proto::environment::WallClock;
 use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId, UnixMillis};
@@ -167,6 +167,11 @@ impl SessionHandle {
     /// See [`SessionInput::Waiting`].
     pub(crate) fn report_wait(&self, report: WaitReport) {
         self.send(SessionCommand::Input(SessionInput::Waiting(report)));
+    }
+
+    /// See [`SessionInput::Claimed`].
+    pub(crate) fn report_claim(&self, report: ClaimReport) {
+        self.send(SessionCommand::Input(SessionInput::Claimed(report)));
     }
 
     pub(super) fn report_delivered(&self, resource: ResourceId, messages: Vec<PublishedMessage>) {

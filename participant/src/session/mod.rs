@@ -45,7 +45,7 @@ pub(crate) use recorder::{AttemptResult, HookFailure};
 pub(crate) use shared_branch::{BranchTaskHandle, SharedBranchRegistry, branch_of};
 #[cfg(feature = "grpc")]
 pub(crate) use stream::endpoint;
-pub(crate) use waiters::Waiter;
+pub(crate) use waiters::{ClaimStatus, Waiter, on_behalf_of};
 
 #[cfg(test)]
 mod tests;

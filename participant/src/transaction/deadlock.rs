@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, select_all};
 use synod_participant_core::slots::{STALL_TIME, pool_blocker};
-use synod_proto::deadlock::{Cycle, Wait, WaitKind, WaitReport};
+use synod_proto::deadlock::{Cycle, Wait, WaitKind, WaitReport, WaitTarget};
 use synod_proto::ids::{BranchId, Gtid, ResourceId};
 use synod_proto::text::truncate_text;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,7 +19,7 @@ use super::progress::BlockerSource;
 use super::scope::{Expiry, Scope, ScopeState};
 use super::{Attached, Error};
 use crate::resource::{LockHolder, ResourceManager, WaitSource};
-use crate::session::Waiter;
+use crate::session::{ClaimStatus, Waiter};
 
 /// Age from which a scope has its databases polled for lock waits. Most scopes end sooner.
 const POLL_AGE: Duration = Duration::from_millis(50);
@@ -95,10 +95,8 @@ impl Scope {
             return &mut state.watched[index];
         }
         let waits = database.wait_monitor().map(|monitor| monitor.0);
-        if waits.is_some() && !state.is_waiter && !state.core.is_closed() {
-            state.is_waiter = true;
-            let own: Weak<Self> = Arc::downgrade(self);
-            self.participant().session().waiters().insert(self.gtid(), own);
+        if waits.is_some() {
+            self.register_as_waiter(state);
         }
         state.watched.push_mut(WatchedBranch {
             id,
@@ -112,12 +110,25 @@ impl Scope {
         })
     }
 
+    pub(super) fn register_as_waiter(self: &Arc<Self>, state: &mut ScopeState) {
+        if !state.is_waiter && !state.core.is_closed() {
+            state.is_waiter = true;
+            let own: Weak<Self> = Arc::downgrade(self);
+            self.participant().session().waiters().insert(self.gtid(), own);
+        }
+    }
+
+    pub(super) fn unwatch_all(&self, state: &mut ScopeState) {
+        state.claims.clear();
+        self.unwatch_branches(state, |_| true);
+    }
+
     /// Withdraws the reports about the selected branches.
     pub(super) fn unwatch_branches(&self, state: &mut ScopeState, filter: impl Fn(&WatchedBranch) -> bool) {
         for mut branch in state.watched.extract_if(.., |branch| filter(branch)) {
             self.report_wait(&mut branch, None);
         }
-        if state.watched.is_empty() && std::mem::take(&mut state.is_waiter) {
+        if state.watched.is_empty() && state.claims.is_empty() && std::mem::take(&mut state.is_waiter) {
             self.participant().session().waiters().remove(self.gtid(), self);
         }
     }
@@ -126,6 +137,7 @@ impl Scope {
         let began_at = Instant::now();
         sleep(STALL_TIME).await;
         loop {
+            self.report_claims();
             self.report_waits();
             let age = began_at.elapsed();
             let interval = (age / CHECK_AGE_DIVISOR).clamp(STALL_TIME, MAX_CHECK_INTERVAL);
@@ -159,7 +171,7 @@ impl Scope {
         for branch in branches {
             let (kind, blocker) = match branch.lock_holder() {
                 Some(LockHolder::Sibling { is_prepared: true }) => {
-                    return self.fail_as_victim(branch.id, Expiry::SiblingLock);
+                    return self.fail_as_victim(Expiry::SiblingLock, |state| state.watches(branch.id));
                 }
                 Some(LockHolder::Transaction(holder)) => (WaitKind::Lock, Some(holder)),
                 _ => (WaitKind::Connection, self.pool_blocker(&branch)),
@@ -194,10 +206,11 @@ impl Scope {
         }
     }
 
-    /// Prevents the commit, cancels the statements that are waiting, and then rolls back.
-    fn fail_as_victim(self: &Arc<Self>, branch: BranchId, expiry: Expiry) {
+    /// Prevents the commit, cancels the statements that are waiting, and then rolls back. Does nothing unless `is_waiting`
+    /// still holds.
+    fn fail_as_victim(self: &Arc<Self>, expiry: Expiry, is_waiting: impl FnOnce(&ScopeState) -> bool) {
         let mut state = self.state();
-        if state.expiry.is_some() || state.watched.iter().all(|known| known.id != branch) {
+        if state.expiry.is_some() || !is_waiting(&state) {
             return;
         }
         let error = self.expiry_error(&expiry);
@@ -256,7 +269,25 @@ impl Scope {
     }
 }
 
+impl ScopeState {
+    fn watches(&self, branch: BranchId) -> bool {
+        self.watched.iter().any(|known| known.id == branch)
+    }
+}
+
 impl Waiter for Scope {
+    fn gtid(&self) -> Gtid {
+        self.gtid()
+    }
+
+    fn on_claim(self: Arc<Self>, status: &Arc<ClaimStatus>) {
+        let mut state = self.state();
+        if state.expiry.is_none() && !state.core.is_closed() {
+            self.watch_claim(&mut state, status);
+            self.start_watchdog(&mut state);
+        }
+    }
+
     fn may_be_blocked(&self, resource: ResourceId) -> Option<bool> {
         let state = self.state();
         let has_connection =
@@ -266,10 +297,15 @@ impl Waiter for Scope {
                 || branch.pool_holders().is_some()
         };
         let is_holder = state.watched.iter().any(has_connection);
-        is_holder.then(|| state.core.is_calling() || state.watched.iter().any(is_waiting))
+        is_holder
+            .then(|| state.core.is_calling() || state.awaits_lock() || state.watched.iter().any(is_waiting))
     }
 
     fn on_chosen_as_victim(self: Arc<Self>, branch: BranchId, cycle: &Cycle) {
+        let expiry = Expiry::Deadlock(truncate_text(cycle.describe(Scope::gtid(&self)).to_string()));
+        if let Some(WaitTarget::FencedLock(_)) = cycle.0.first().map(|wait| &wait.target) {
+            return self.fail_as_victim(expiry, ScopeState::awaits_lock);
+        }
         let is_waiting = |known: &&WatchedBranch| known.id == branch && known.is_reported;
         let Some(waiting) = self.state().watched.iter().find(is_waiting).cloned() else {
             return;
@@ -280,7 +316,6 @@ impl Waiter for Scope {
         {
             waits.reserve_for_callees();
         }
-        let description = truncate_text(cycle.describe(self.gtid()).to_string());
-        self.fail_as_victim(branch, Expiry::Deadlock(description));
+        self.fail_as_victim(expiry, |state| state.watches(branch));
     }
 }

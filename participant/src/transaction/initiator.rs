@@ -261,6 +261,9 @@ impl Transaction {
     /// [`AbortKind::LockLost`]. The lock is not granted to another holder until
     /// all branches have committed, even if this process exits first.
     ///
+    /// A lock that the work of [`transaction`](crate::Participant::transaction) has taken itself is kept until the outcome, so the
+    /// work need not return it.
+    ///
     /// # Errors
     /// - [`LockError::Lost`] if the lock is already known to be lost.
     /// - [`LockError::Invalid`] if the transaction would require more than 16 locks. Also if the lock was granted after
@@ -272,7 +275,7 @@ impl Transaction {
         }
         let (scope, locks) = (self.scope(), lock.required_locks());
         let required = scope.state().core.require(locks, scope.age_at(lock.granted_at()));
-        required.map_err(|rejection| {
+        required.map(|()| scope.on_required(lock)).map_err(|rejection| {
             LockError::Invalid(match rejection {
                 LockRejection::AfterSnapshot => LOCK_AFTER_SNAPSHOT.to_owned(),
                 LockRejection::TooManyOrClosed => format!(
@@ -381,6 +384,7 @@ impl Transaction {
 
     fn record_abort(&self) {
         self.scope().outcome.set(TransactionOutcome::Aborted);
+        self.scope().state().kept_locks.clear();
         let recorder = self.scope().participant().session().recorder();
         recorder.count_attempt(AttemptResult::Aborted);
     }
@@ -439,6 +443,7 @@ async fn record_commit(
     let result = commit.await;
     let outcome = outcome_of(scope.gtid(), &result);
     scope.outcome.set(outcome);
+    scope.state().kept_locks.clear();
     if result.is_ok() {
         scope.participant().session().retry_budget().on_commit();
     }

@@ -22,6 +22,7 @@
 //! | `error.rs` | [`Error`] |
 
 mod branch;
+mod claims;
 mod database;
 mod deadlock;
 mod error;

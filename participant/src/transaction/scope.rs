@@ -18,6 +18,7 @@ use synod_proto::text::redact_urls;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::claims::WatchedClaim;
 use super::deadlock::{Contention, WatchedBranch};
 use super::hooks::Hook;
 use super::outcome::OutcomeCell;
@@ -28,9 +29,10 @@ use super::{Attached, Error};
 use crate::confinement::{WorkKind, confine};
 use crate::error::is_retryable;
 use crate::error::text::error_message;
+use crate::locks::Lock;
 use crate::random::random_u64;
 use crate::resource::{BranchContext, PrepareResult, ResourceError, ResourceManager, SnapshotPoint};
-use crate::session::{Participant, WorkGuard};
+use crate::session::{Participant, WorkGuard, on_behalf_of};
 use crate::trace::ScopeSpan;
 
 /// Rollback reason for a branch whose transaction was decided before the branch could prepare.
@@ -72,7 +74,7 @@ pub(crate) struct Scope {
     pub(super) decided: CancellationToken,
     /// Cancelled when the scope expires.
     pub(super) expired: CancellationToken,
-    /// Cancelled when the scope expires while a guard is alive, which only cancelling the work can release.
+    /// Cancelled when the scope expires while a guard is alive or a lock is awaited. Only cancelling the work ends those.
     interrupted: CancellationToken,
     span: ScopeSpan,
     /// Set only at the initiator.
@@ -95,6 +97,9 @@ pub(super) struct ScopeState {
     /// Why the handler votes to abort, whatever it responds.
     refusal: Option<String>,
     pub(super) watched: Vec<WatchedBranch>,
+    pub(super) claims: Vec<WatchedClaim>,
+    /// The required locks that the work has taken, which are released with the outcome.
+    pub(super) kept_locks: Vec<Lock>,
     /// Whether the scope is in the session's registry of waiters.
     pub(super) is_waiter: bool,
     /// The task that expires the scope and reports its progress. It runs from the first work or label until the votes are in.
@@ -184,6 +189,8 @@ impl Scope {
                 savepoints: OpenSavepoints::default(),
                 refusal: None,
                 watched: Vec::new(),
+                claims: Vec::new(),
+                kept_locks: Vec::new(),
                 is_waiter: false,
                 watchdog: None,
                 expiry: None,
@@ -418,25 +425,29 @@ impl Scope {
         if state.core.is_closed() {
             return;
         }
-        if state.core.is_in_use() {
+        if state.core.is_in_use() || state.awaits_lock() {
             self.interrupted.cancel();
         }
         let cause = self.expiry_error(state.expiry.get_or_insert(expiry)).to_string();
         state.core.roll_back_all(&cause);
         state.idle.clear();
-        self.unwatch_branches(&mut state, |_| true);
+        state.kept_locks.clear();
+        self.unwatch_all(&mut state);
         self.expired.cancel();
     }
 
-    /// Runs the application's work, and cancels it if it uses a database's pool, or holds a guard when the scope expires.
-    pub(crate) async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+    /// Runs the application's work, and cancels it if it uses a database's pool, or holds a guard or awaits a lock when the
+    /// scope expires.
+    pub(crate) async fn run<T>(self: &Arc<Self>, work: impl Future<Output = T>) -> Result<T, Error> {
         let kind = match self.is_initiator {
             true => WorkKind::Initiator,
             false => WorkKind::Callee,
         };
         tokio::select! {
             biased;
-            value = confine(kind, work) => value.map_err(|error| Error::Invalid(error.to_string())),
+            value = on_behalf_of(self.clone(), confine(kind, work)) => {
+                value.map_err(|error| Error::Invalid(error.to_string()))
+            }
             () = self.interrupted.cancelled() => {
                 Err(self.expiry_error(self.state().expiry.as_ref().unwrap_or(&Expiry::Deadline)))
             }
@@ -451,7 +462,7 @@ impl Scope {
             watchdog.abort();
         }
         state.idle.clear();
-        self.unwatch_branches(state, |_| true);
+        self.unwatch_all(state);
     }
 
     /// Returns the contention that has caused the first failure in the scope, if any.

@@ -206,6 +206,7 @@ impl TestCoordinatorState {
             | SessionRequest::Loss(_)
             | SessionRequest::Progress(_)
             | SessionRequest::Waiting(_)
+            | SessionRequest::Claimed(_)
             | SessionRequest::MessagesDelivered { .. }
             | SessionRequest::Intervene { .. }
             | SessionRequest::List { .. }

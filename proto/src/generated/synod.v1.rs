@@ -178,6 +178,17 @@ pub struct Progress {
     /// the detector closes a session that sends an unknown request.
     #[prost(message, optional, tag = "5")]
     pub wait_report: ::core::option::Option<WaitReport>,
+    /// Likewise.
+    #[prost(message, optional, tag = "6")]
+    pub claim_report: ::core::option::Option<ClaimReport>,
+}
+/// Says that the transaction has made or requires a claim on fenced locks. It expires after 1 s.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClaimReport {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub lease: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub claim: u64,
 }
 /// Replaces the session's previous report about one of its branches. It expires after 1 s.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -204,6 +215,7 @@ pub struct Wait {
 /// Asks the session that has reported this branch's wait to fail its work, unless the wait has ended.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Deadlock {
+    /// If the victim is waiting for a fenced lock, only the gtid counts.
     #[prost(message, optional, tag = "1")]
     pub branch: ::core::option::Option<BranchId>,
     #[prost(message, optional, tag = "2")]
@@ -217,6 +229,7 @@ pub struct Cycle {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CycleWait {
+    /// All zero for a fenced lock.
     #[prost(bytes = "bytes", tag = "1")]
     pub resource: ::prost::bytes::Bytes,
     /// Display name of the database; empty if it has none.
@@ -224,6 +237,9 @@ pub struct CycleWait {
     pub resource_name: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]
     pub wait: ::core::option::Option<Wait>,
+    /// The name of the fenced lock that the transaction is waiting for; empty for a wait in a database.
+    #[prost(string, tag = "4")]
+    pub lock: ::prost::alloc::string::String,
 }
 /// Reports to the leader's history what a database's relays have delivered. It is not logged, and has no response.
 #[derive(Clone, PartialEq, ::prost::Message)]

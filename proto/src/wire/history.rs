@@ -211,7 +211,7 @@ impl From<Progress> for v1::Progress {
             gtid: progress.gtid.into(),
             report: progress.report.0,
             lock_wait: progress.lock_wait.map(encode_lock_wait),
-            wait_report: None,
+            ..Self::default()
         }
     }
 }

@@ -10,11 +10,11 @@ use crate::locks::{
 use crate::v1;
 use bytes::Bytes;
 
-fn lease(field: &'static str, bytes: &Bytes) -> Result<LeaseId, MalformedMessage> {
+pub(super) fn lease(field: &'static str, bytes: &Bytes) -> Result<LeaseId, MalformedMessage> {
     uuid_bytes(field, bytes).map(LeaseId)
 }
 
-fn name(field: &'static str, text: String) -> Result<LockName, MalformedMessage> {
+pub(super) fn name(field: &'static str, text: String) -> Result<LockName, MalformedMessage> {
     LockName::try_from(text).map_err(|_| malformed(field, MalformedReason::InvalidName))
 }
 

@@ -134,6 +134,7 @@ impl From<SessionRequest> for v1::SessionRequest {
             SessionRequest::Loss(report) => WireRequest::Loss(report.into()),
             SessionRequest::Progress(progress) => WireRequest::Progress(progress.into()),
             SessionRequest::Waiting(report) => WireRequest::Progress(report.into()),
+            SessionRequest::Claimed(report) => WireRequest::Progress(report.into()),
             SessionRequest::MessagesDelivered { resource, reports } => {
                 WireRequest::MessagesDelivered(v1::MessagesDelivered {
                     resource: resource.into(),
@@ -236,6 +237,7 @@ impl TryFrom<v1::SessionRequest> for SessionRequest {
             },
             WireRequest::Loss(wire) => Self::Loss(wire.try_into()?),
             WireRequest::Progress(wire) if wire.wait_report.is_some() => Self::Waiting(wire.try_into()?),
+            WireRequest::Progress(wire) if wire.claim_report.is_some() => Self::Claimed(wire.try_into()?),
             WireRequest::Progress(wire) => Self::Progress(wire.try_into()?),
             WireRequest::MessagesDelivered(wire) => Self::MessagesDelivered {
                 resource: resource("MessagesDelivered.resource", &wire.resource)?,

@@ -11,7 +11,7 @@ use synod_proto::command::{
     BranchRef, Command, Decide, MAX_DELIVERED_GTIDS, MembershipChange, Proposal, RequiredLock,
 };
 use synod_proto::database::{Database, DatabaseName};
-use synod_proto::deadlock::{Cycle, CycleWait, Wait, WaitKind, WaitReport};
+use synod_proto::deadlock::{ClaimReport, Cycle, CycleWait, Wait, WaitKind, WaitReport, WaitTarget};
 use synod_proto::history::{Blocker, DeliveryReport, EncodedReport, MessagePurpose, PublishedMessage};
 use synod_proto::ids::{
     BranchId, CallId, ClaimId, ClusterId, ExecutionId, FencingToken, Gtid, Incarnation, InstanceId, LeaseId,
@@ -399,6 +399,8 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
                 wait,
             })
         }),
+        (gtid(), lease(), any::<u64>().prop_map(ClaimId))
+            .prop_map(|(gtid, lease, claim)| SessionRequest::Claimed(ClaimReport { gtid, lease, claim })),
         (resource(), proptest::collection::vec(delivery_report(), 0..3))
             .prop_map(|(resource, reports)| SessionRequest::MessagesDelivered { resource, reports }),
         (request_id(), gtid()).prop_map(|(request, gtid)| SessionRequest::Outcome { request, gtid }),
@@ -416,7 +418,11 @@ fn wait() -> impl Strategy<Value = Wait> {
 }
 
 fn cycle() -> impl Strategy<Value = Cycle> {
-    let one = (database(), wait()).prop_map(|(database, wait)| CycleWait { database, wait });
+    let target = prop_oneof![
+        (database(), wait()).prop_map(|(database, wait)| WaitTarget::Database(database, wait.kind)),
+        lock_name().prop_map(WaitTarget::FencedLock),
+    ];
+    let one = (target, gtid()).prop_map(|(target, blocker)| CycleWait { target, blocker });
     vec(one, 1..4).prop_map(Cycle)
 }
 

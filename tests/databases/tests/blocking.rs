@@ -30,7 +30,7 @@ fn is_postgres() -> bool {
 }
 
 /// Creates a database with 3 bolts. Returns its URL for a role that has only the documented privileges.
-async fn create_shop(server: &PrivateServer) -> String {
+pub(super) async fn create_shop(server: &PrivateServer) -> String {
     let name = format!("blocking_{}", COUNT.fetch_add(1, Ordering::Relaxed));
     let url = server.create_database(&name).unwrap();
     Store::open(&url).await.unwrap();

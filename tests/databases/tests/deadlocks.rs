@@ -2,7 +2,7 @@
 //!
 //! All timeouts outlast the tests, so only the detector can end a deadlock.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -13,11 +13,13 @@ use reqwest::{Method, StatusCode};
 use synod::resource::ResourceError;
 use synod::testing::Coordinator;
 use synod::{
-    Attached, BoxError, Error, Participant, Transaction, TransactionHandle, TransactionOptions, is_retryable,
+    Attached, BoxError, Error, Participant, RetryOptions, Transaction, TransactionHandle, TransactionOptions,
+    is_retryable,
 };
 use synod_conformance::PrivateServer;
 use synod_processes::proxy::{Proxy, RequestFault};
 use synod_processes::{STEP_TIMEOUT, eventually};
+use tokio::sync::Barrier;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::dialect::{COUNT_BLOCKED, Options, Store};
@@ -31,11 +33,11 @@ fn is_postgres() -> bool {
 }
 
 /// MariaDB has only the timeout for row locks, which `blocking.rs` tests.
-fn has_lock_views() -> bool {
+pub(super) fn has_lock_views() -> bool {
     is_postgres() || !crate::is_mariadb()
 }
 
-fn sell(item: &str) -> String {
+pub(super) fn sell(item: &str) -> String {
     format!("UPDATE items SET count = count - 1 WHERE name = '{item}'")
 }
 
@@ -198,6 +200,95 @@ async fn t28_victim_is_told_the_other_transaction_and_the_databases() {
             assert_eq!(stock(url).await, ["99", "100"]);
         }
     }
+}
+
+/// A row of the stock, or a fenced lock.
+#[derive(Clone, Copy)]
+enum Resource {
+    Row,
+    Lock(&'static str),
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t28_cycle_through_fenced_locks_has_one_victim_which_is_retried() {
+    let (_coordinator, url, [first, second]) = start_instances().await;
+    for [one, other] in [
+        [Resource::Lock("a"), Resource::Lock("b")],
+        [Resource::Lock("c"), Resource::Row],
+    ] {
+        if matches!(other, Resource::Row) && !has_lock_views() {
+            continue;
+        }
+        let (both_hold_one, attempt_count, errors) =
+            (Barrier::new(2), AtomicU32::new(0), Mutex::new(Vec::new()));
+        let take_both = async |service: &StockService, resources: [Resource; 2]| {
+            let lease = service.participant.lease(LONG_TIMEOUT).await.unwrap();
+            let options = RetryOptions::default().max_attempts(1);
+            let attempt = || {
+                service.participant.transaction_with(options, async |txn| {
+                    let is_first_attempt = attempt_count.fetch_add(1, Ordering::Relaxed) < 2;
+                    for (index, resource) in resources.into_iter().enumerate() {
+                        if index == 1 && is_first_attempt {
+                            both_hold_one.wait().await;
+                        }
+                        match resource {
+                            Resource::Row => service.run(&txn, &sell("bolt")).await?,
+                            Resource::Lock(name) => txn.require(&lease.lock(name).await?)?,
+                        }
+                    }
+                    Ok::<_, BoxError>(())
+                })
+            };
+            while let Err(error) = attempt().await {
+                assert_deadlock(error.downcast_ref().unwrap_or_else(|| panic!("{error}")));
+                errors.lock().unwrap().push(error.to_string());
+                // The survivor takes what the victim has released.
+                sleep(Duration::from_millis(500)).await;
+            }
+        };
+        resolved(take_both(&first, [one, other]), take_both(&second, [other, one])).await;
+        let errors = errors.into_inner().unwrap();
+        assert!(
+            matches!(&errors[..], [error] if error.contains("this transaction waited for the lock `")),
+            "{errors:?}"
+        );
+    }
+    assert_eq!(stock(&url).await[0], if has_lock_views() { "98" } else { "100" });
+}
+
+/// The holder would keep its lock through every retry, so the waiter must be the victim although it is older.
+#[tokio::test(flavor = "multi_thread")]
+async fn t28_holder_of_a_lock_from_before_its_transaction_is_not_the_victim() {
+    if !has_lock_views() {
+        return;
+    }
+    let (_coordinator, url, [first, second]) = start_instances().await;
+    let lease = first.participant.lease(LONG_TIMEOUT).await.unwrap();
+    let lock = lease.lock("billing").await.unwrap();
+    let has_row = Barrier::new(2);
+    let waiting = second
+        .participant
+        .transaction_with(RetryOptions::default().max_attempts(1), async |txn| {
+            second.run(&txn, &sell("bolt")).await?;
+            has_row.wait().await;
+            Ok::<_, BoxError>(lease.lock("billing").await?)
+        });
+    let holding = async {
+        has_row.wait().await;
+        let [txn] = first.begin();
+        txn.require(&lock).unwrap();
+        first.run(&txn, &sell("bolt")).await.unwrap();
+        txn.commit().await.unwrap();
+    };
+    assert_deadlock(
+        resolved(waiting, holding)
+            .await
+            .0
+            .unwrap_err()
+            .downcast_ref()
+            .unwrap(),
+    );
+    assert_eq!(stock(&url).await, ["99", "100"]);
 }
 
 /// The chain of waits leads from the younger transaction back to its own prepared branch, but no sibling is to blame.

@@ -1,4 +1,4 @@
-//! Deadlocks that no database sees, because they pass through two databases, prepared branches, or pools.
+//! Deadlocks that no database sees, because they pass through two databases, prepared branches, pools, or fenced locks.
 
 use std::time::{Duration, Instant};
 
@@ -17,16 +17,43 @@ pub const LONG_LOCK_TIMEOUT: [(&str, &str); 1] = [("SYNOD_LOCK_TIMEOUT_MS", "120
 /// Checks that each deadlock has one victim. It restarts the agents.
 pub async fn check(world: &mut World) {
     world.restart_agents(&LONG_LOCK_TIMEOUT).await;
+    fenced_locks_in_opposite_order(world).await;
     // MariaDB has only the lock timeout for rows.
     if world.adapter.engine != Engine::MariaDb {
         rows_in_two_databases(world).await;
         rows_of_prepared_branches(world, |ops| world.call(ops)).await;
         deadlock_replaces_a_callees_own_500(world).await;
     }
+    // On MySQL, a lock cannot follow a statement, which may have taken a snapshot.
+    if world.adapter.engine == Engine::Postgres {
+        fenced_lock_and_row(world).await;
+    }
     // Django has a pool only for PostgreSQL.
     if world.adapter.engine == Engine::Postgres || !world.adapter.integration.starts_with("django") {
         pools_of_services_that_call_each_other(world).await;
     }
+}
+
+async fn fenced_locks_in_opposite_order(world: &World) {
+    let id = new_id();
+    let work = |first: &str, second: &str| json!([{ "lock": first }, { "note": id }, { "lock": second }, insert("a", &id)]);
+    expect_one_victim(world, &id, [work("left", "right"), work("right", "left")]).await;
+    assert_eq!(row_count(world, &id).await, 1);
+}
+
+async fn fenced_lock_and_row(world: &World) {
+    let id = new_id();
+    let (lock, note) = (json!({ "lock": "billing" }), json!({ "note": id }));
+    let survivor = expect_one_victim(
+        world,
+        &id,
+        [json!([lock, note, count(0)]), json!([count(0), note, lock])],
+    )
+    .await;
+    assert_eq!(
+        survivor, 0,
+        "the victim is the transaction that waits for the lock"
+    );
 }
 
 async fn rows_in_two_databases(world: &World) {

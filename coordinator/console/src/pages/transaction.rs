@@ -181,14 +181,14 @@ fn lock_waits(attempts: &[HistoryRecord], current: Gtid, blockers: &Blockers) ->
 /// Shows the cycle of waits, if the transaction was the victim of a deadlock.
 fn deadlock(record: &HistoryRecord) -> Option<Html> {
     let waits = &record.deadlock.as_ref()?.0;
-    let waiters = std::iter::once(record.gtid).chain(waits.iter().map(|one| one.wait.blocker));
+    let waiters = std::iter::once(record.gtid).chain(waits.iter().map(|one| one.blocker));
     let content = html! {
         strong { "This transaction was chosen as the victim of a deadlock" }
         @for (waiter, one) in waiters.zip(waits) {
             p {
                 @if waiter == record.gtid { "This transaction" } @else { (history::link(waiter)) }
-                " waited for " (one) ", behind "
-                @if one.wait.blocker == record.gtid { "this transaction" } @else { (history::link(one.wait.blocker)) }
+                " waited for " (one.target) ", behind "
+                @if one.blocker == record.gtid { "this transaction" } @else { (history::link(one.blocker)) }
                 "."
             }
         }

@@ -18,7 +18,8 @@
 //! | `contradictions` | branches that have committed against an abort |
 //! | `bulk_abort` | transactions to abort while the outcome table is full |
 //! | `deliveries` | delivery of outcomes to branches until they are acknowledged |
-//! | `deadlocks` | the wait-for graph, and the choice of victims |
+//! | `wait_graph` | which transactions wait for which |
+//! | `deadlocks` | the choice of victims in that graph |
 //! | `history` | recent transactions and their initiators' reports, for operators |
 //! | `locks` | lease timers, and requests waiting for a lock or a change |
 //!
@@ -46,10 +47,9 @@ mod restore_recovery;
 mod time;
 mod version;
 mod voting;
+mod wait_graph;
 mod witnesses;
 
-#[cfg(test)]
-pub(crate) use deadlocks::MAX_EDGES_PER_SESSION;
 pub(crate) use deliveries::DeferredDrop;
 #[cfg(test)]
 pub(crate) use deliveries::RESUME_BATCH_SIZE;
@@ -58,6 +58,8 @@ pub(crate) use ownership::check_database;
 pub(crate) use queue::CommandOrigin;
 pub use queue::MAX_PARKED;
 pub(crate) use requests::validate_audit_info;
+#[cfg(test)]
+pub(crate) use wait_graph::MAX_REPORTS_PER_SESSION;
 
 use crate::clocks::{LogClock, SteadyClock, is_stale};
 use crate::config::Config;
@@ -77,7 +79,6 @@ use alloc::vec::Vec;
 use bulk_abort::BulkAbort;
 use bytes::Bytes;
 use core::hash::{Hash, Hasher};
-use deadlocks::WaitForGraph;
 use deliveries::Deliveries;
 pub(crate) use history::History;
 use initiators::Initiators;
@@ -94,6 +95,7 @@ use synod_proto::loss::{DatabaseLoss, Witness};
 use synod_proto::session::{Rejection, SessionResponse};
 use synod_proto::version::ProtocolVersion;
 use voting::VoteCollector;
+use wait_graph::WaitForGraph;
 
 /// Idle time after which a leader proposes a no-op, in microseconds. It does so only if the watermark would
 /// then expire an outcome, or if log time is far behind the clocks.

@@ -53,6 +53,11 @@ impl LeaderState {
                 return check_attach(machine, principal, resources.iter().map(|database| database.id));
             }
             SessionRequest::Locks { body, .. } => return self.check_lease(machine.locks(), principal, body),
+            SessionRequest::Claimed(report) => {
+                // Only the identity that may renew a lease may report its claims.
+                let renewal = LockServiceRequest::KeepAlive(report.lease);
+                return self.check_lease(machine.locks(), principal, &renewal);
+            }
             SessionRequest::Voted(vote) => vote.resource,
             SessionRequest::Loss(report) => report.resource,
             SessionRequest::Waiting(report) => report.resource,

@@ -72,6 +72,7 @@ impl LeaderState {
             request,
             SessionRequest::Progress(_)
                 | SessionRequest::Waiting(_)
+                | SessionRequest::Claimed(_)
                 | SessionRequest::MessagesDelivered { .. }
         );
         if !self.is_serving && !is_report {
@@ -144,6 +145,7 @@ impl LeaderState {
             }
             SessionRequest::Progress(progress) => self.record_progress(cx, principal, progress),
             SessionRequest::Waiting(report) => self.on_wait_report(cx, session, report),
+            SessionRequest::Claimed(report) => self.on_claim_report(cx, session, report),
             SessionRequest::MessagesDelivered { resource, reports } => {
                 self.record_deliveries(cx, resource, reports);
             }

@@ -45,6 +45,7 @@ pub use types::{
     CallerReply, CallerRequest, ConnectionId, RequestError, RequestTicket, SessionConfig, SessionEffect,
     SessionIgnoreReason, SessionInput, SessionNotice, SessionQueueSizes, UnfinishedBranch,
 };
+pub use waits::WAIT_REPEAT_INTERVAL;
 
 use crate::store::Watermark;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -220,6 +221,9 @@ impl Session {
                 self.send(SessionRequest::Progress(progress), &mut effects);
             }
             SessionInput::Waiting(report) => self.on_waiting(now, report, &mut effects),
+            SessionInput::Claimed(report) => {
+                self.send(SessionRequest::Claimed(report), &mut effects);
+            }
             SessionInput::MessagesDelivered { resource, messages } => {
                 self.on_messages_delivered(now, resource, messages);
             }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use core::fmt;
 use core::time::Duration;
 use synod_proto::database::Database;
-use synod_proto::deadlock::{Cycle, WaitReport};
+use synod_proto::deadlock::{ClaimReport, Cycle, WaitReport};
 use synod_proto::history::{EncodedReport, PublishedMessage};
 use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId, SharedBranchToken, UnixMillis};
 use synod_proto::locks::{self, LockServiceRequest};
@@ -226,6 +226,8 @@ pub enum SessionInput {
     Progress(Progress),
     /// What a branch is waiting for. The driver must repeat it while the wait lasts, and report its end.
     Waiting(WaitReport),
+    /// A transaction has made or requires a claim. The driver repeats this for as long as it holds.
+    Claimed(ClaimReport),
     /// A relay of this database has delivered messages of global transactions.
     MessagesDelivered {
         resource: ResourceId,

@@ -4,13 +4,13 @@
 use super::{Session, SessionEffect};
 use alloc::vec::Vec;
 use core::time::Duration;
-use synod_proto::deadlock::{Cycle, Wait, WaitReport};
+use synod_proto::deadlock::{Cycle, CycleWait, Wait, WaitReport, WaitTarget};
 use synod_proto::ids::BranchId;
 use synod_proto::session::SessionRequest;
 use synod_proto::time::{Now, Timestamp};
 
-/// Time after which an unchanged wait is reported again, so that it does not expire and reaches a new leader.
-const REPEAT_INTERVAL: Duration = Duration::from_millis(250);
+/// Time after which an unchanged wait or claim is reported again, so that it does not expire and reaches a new leader.
+pub const WAIT_REPEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReportedWait {
@@ -30,16 +30,22 @@ impl Session {
             return;
         }
         if let Some(wait) = report.wait {
-            let repeat_at = now.monotonic.plus_duration(REPEAT_INTERVAL);
+            let repeat_at = now.monotonic.plus_duration(WAIT_REPEAT_INTERVAL);
             self.waits.insert(report.branch, ReportedWait { wait, repeat_at });
         }
         self.send(SessionRequest::Waiting(report), effects);
     }
 
     pub(super) fn on_deadlock(&self, branch: BranchId, cycle: Cycle, effects: &mut Vec<SessionEffect>) {
-        if let (Some(known), Some(chosen)) = (self.waits.get(&branch), cycle.0.first())
-            && known.wait == chosen.wait
-        {
+        let is_current = |&CycleWait { ref target, blocker }: &CycleWait| match *target {
+            WaitTarget::Database(_, kind) => {
+                let known = self.waits.get(&branch);
+                known.is_some_and(|known| known.wait == Wait { kind, blocker })
+            }
+            // Only the scope knows whether its work still awaits the lock.
+            WaitTarget::FencedLock(_) => true,
+        };
+        if cycle.0.first().is_some_and(is_current) {
             effects.push(SessionEffect::FailVictim { branch, cycle });
         }
     }

@@ -55,7 +55,7 @@ fn effect(id: StepId, phase: Phase) -> String {
     format!("{id} {phase:?}")
 }
 
-fn new_step() -> StepId {
+pub(crate) fn new_step() -> StepId {
     StepId {
         branch: branch(PATIENCE).branch,
         number: 1,

@@ -7,6 +7,8 @@ mod agent;
 mod blocking;
 #[path = "../connections.rs"]
 mod connections;
+#[path = "../deadlock_durations.rs"]
+mod deadlock_durations;
 #[path = "../deadlocks.rs"]
 mod deadlocks;
 #[path = "../guards.rs"]

@@ -10,6 +10,9 @@ mod blocking;
 #[path = "../connections.rs"]
 mod connections;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "../deadlock_durations.rs"]
+mod deadlock_durations;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "../deadlocks.rs"]
 mod deadlocks;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]

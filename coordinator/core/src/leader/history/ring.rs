@@ -6,7 +6,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::ops::Range;
 use synod_proto::auth::Identity;
-use synod_proto::deadlock::{Cycle, CycleWait};
+use synod_proto::deadlock::{Cycle, CycleWait, WaitTarget};
 use synod_proto::history::{Blocker, ReportSummary, SLOW_US};
 use synod_proto::ids::{Gtid, ResourceId, UnixMillis};
 use synod_proto::session::AbortCause;
@@ -83,7 +83,10 @@ impl HistoryEntry {
                 Blocker::Transaction(_) => size_of_val(&**wait),
             },
             EntryKind::Deadlock(cycle) => {
-                let wait_bytes = |one: &CycleWait| size_of_val(one) + one.database.name.as_str().len();
+                let wait_bytes = |one: &CycleWait| match &one.target {
+                    WaitTarget::Database(database, _) => size_of_val(one) + database.name.as_str().len(),
+                    WaitTarget::FencedLock(name) => size_of_val(one) + name.as_str().len(),
+                };
                 size_of::<Cycle>() + cycle.0.iter().map(wait_bytes).sum::<usize>()
             }
             EntryKind::Progress(None) | EntryKind::Commit { .. } => 0,

@@ -9,7 +9,7 @@ use synod_proto::locks::{
 pub(super) const LEASE: LeaseId = LeaseId([4; 16]);
 const TTL_US: u64 = 10_000_000;
 
-fn grant() -> Command {
+pub(super) fn grant() -> Command {
     Command::Locks(LockCommand::Grant(LeaseGrant {
         lease: LEASE,
         ttl_ms: 10_000,

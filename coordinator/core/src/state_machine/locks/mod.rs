@@ -8,6 +8,7 @@
 //! This module reads no clock; the leader runs the lease timers. An expiry command names the lease's version,
 //! and has no effect if the lease has changed since.
 
+mod blockers;
 mod validation;
 
 use super::ApplyResult;

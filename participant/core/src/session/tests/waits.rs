@@ -1,7 +1,7 @@
 //! Tests of the reports for the deadlock detector (T28).
 
 use super::*;
-use synod_proto::deadlock::{Cycle, CycleWait, Wait, WaitKind, WaitReport};
+use synod_proto::deadlock::{Cycle, CycleWait, Wait, WaitKind, WaitReport, WaitTarget};
 
 fn lock_of(blocker: u8) -> Wait {
     Wait {
@@ -40,8 +40,8 @@ fn t28_wait_is_reported_when_it_changes_and_before_it_expires() {
 fn t28_victim_is_spared_if_its_wait_has_ended_since_the_report() {
     let branch = branch(1);
     let cycle = Cycle(vec![CycleWait {
-        database: RESOURCE.into(),
-        wait: lock_of(2),
+        target: WaitTarget::Database(RESOURCE.into(), WaitKind::Lock),
+        blocker: lock_of(2).blocker,
     }]);
     for (blocker, is_failed) in [(Some(2), true), (Some(3), false), (None, false)] {
         let mut session = serving();

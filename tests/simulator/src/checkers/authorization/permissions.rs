@@ -28,6 +28,7 @@ pub(super) fn role_permits(role: Role, request: &SessionRequest) -> bool {
         | SessionRequest::Voted(_)
         | SessionRequest::Progress(_)
         | SessionRequest::Waiting(_)
+        | SessionRequest::Claimed(_)
         | SessionRequest::MessagesDelivered { .. } => &[Service],
         SessionRequest::Decide { command, .. } => match Decide::decode(command).map(|one| one.proposal) {
             Ok(Proposal::Abort { cause, .. }) => match cause.kind {
@@ -76,6 +77,7 @@ pub(super) fn databases(request: &SessionRequest) -> Vec<ResourceId> {
 /// Returns the lease that the request uses.
 pub(super) fn lease(request: &SessionRequest) -> Option<LeaseId> {
     match request {
+        SessionRequest::Claimed(report) => Some(report.lease),
         SessionRequest::Locks {
             body: LockServiceRequest::KeepAlive(id),
             ..
