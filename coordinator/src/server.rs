@@ -13,7 +13,8 @@ use crate::peer_transport::{self, PeerRegistry, PeerTransport};
 use crate::security::Security;
 use crate::service::{CoordinatorService, MAX_EVENTS};
 use std::collections::BTreeSet;
-use std::future::Future;
+use std::convert::Infallible;
+use std::future::{Future, pending};
 use std::path::PathBuf;
 use std::time::Duration;
 use synod_coordinator_core::paxos::Slot;
@@ -317,22 +318,12 @@ where
         identity,
         peers: registry.clone(),
         events: peer_events,
+        connector,
         security: security.clone(),
         denials: DenialLog::default(),
     };
     // These tasks are aborted when this function returns or its future is dropped.
     let mut tasks = JoinSet::new();
-    for (peer, address) in settings
-        .peers
-        .iter()
-        .filter(|(peer, _)| **peer != settings.replica)
-    {
-        tasks.spawn(
-            transport
-                .clone()
-                .maintain(connector.clone(), *peer, address.clone()),
-        );
-    }
     let service = CoordinatorService::new(
         settings.cluster.clone(),
         settings.replica,
@@ -351,11 +342,12 @@ where
         };
         tasks.spawn(monitor.run(snapshots));
     }
+    let (inbound_peers, clients) = peer_transport::demultiplex(connections, transport.clone(), limiter);
     let server = server(
         service,
         routes,
         health_changes,
-        peer_transport::demultiplex(connections, transport, limiter, stopped.clone()),
+        clients,
         stopped.clone(),
         &mut tasks,
     );
@@ -363,7 +355,15 @@ where
 
     let mut driver = Driver::new(settings.replica, replica, storage, clock, health, registry);
     let mut events = DriverChannels { peers, sessions };
+    // The peer connections share the driver's task, which tokio polls between batches of the spawned ones. As tasks of their own,
+    // they would queue behind thousands of sessions, and a leader's heartbeats would be read too late (L12).
+    let peer_connections = async {
+        transport.run(inbound_peers).await;
+        pending::<Infallible>().await
+    };
     let mut result = tokio::select! {
+        biased;
+        never = peer_connections => match never {},
         result = driver.run(&mut events, &stopping) => result.map_err(storage_error),
         ended = &mut server => Err(RunError::Server(server_error(ended))),
     };

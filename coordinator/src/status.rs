@@ -2,7 +2,7 @@
 
 use crate::peer_transport::{PeerRegistry, list};
 use bytes::Bytes;
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use synod_coordinator_core::replica::{
     AdmissionState, CoreStatus, DatabaseStatus, MemberRole, MemberStatus, Replica, RoleName,
 };
@@ -48,11 +48,11 @@ impl ReplicaStatus {
     pub fn new(replica: &Replica, driver: DriverStats) -> Self {
         let mut databases = replica.databases();
         let database_count = databases.len();
-        databases.sort_by_cached_key(|one| {
-            let waiting = (one.hazard_count, one.unacknowledged_count);
-            (Reverse(waiting), one.database.name.clone(), one.database.id)
-        });
-        databases.truncate(MAX_DATABASES);
+        if database_count > MAX_DATABASES {
+            databases.select_nth_unstable_by(MAX_DATABASES, listing_order);
+            databases.truncate(MAX_DATABASES);
+        }
+        databases.sort_unstable_by(listing_order);
         Self {
             core: replica.status(),
             stats: replica.stats().clone(),
@@ -147,6 +147,15 @@ impl ReplicaStatus {
             oldest_unfinished_age_ms: self.oldest_unfinished_age_ms,
         }
     }
+}
+
+fn listing_order(one: &DatabaseStatus, other: &DatabaseStatus) -> Ordering {
+    let urgency = |status: &DatabaseStatus| Reverse((status.hazard_count, status.unacknowledged_count));
+    (urgency(one), &one.database.name, one.database.id).cmp(&(
+        urgency(other),
+        &other.database.name,
+        other.database.id,
+    ))
 }
 
 /// Reduces a status to what a service needs to find the leader.

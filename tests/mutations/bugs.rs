@@ -110,6 +110,7 @@ bugs! {
     PromisesOutliveMembers: "L6", "a candidate keeps promises that it received before a replica was readmitted", Scenario("promise-from-previous-incarnation");
     MembersBeforeApplied: "L6", "a leader uses a new membership before its slot is applied", Scenario("membership-churn");
     LearnerCounted: "L6", "a learner is counted towards a quorum", Scenario("membership-churn");
+    ClosedTakenForRefused: "L12", "a follower forgets a running leader because their connection has closed", Scenario("connections-of-a-healthy-leader-close");
     VersionRaisedEarly: "J9", "the protocol version is raised before every member supports it", Scenario("rolling-upgrade");
     // The on-disk log.
     TruncatedAtFirstBad: "L7", "the log is truncated at the first corrupt record even if valid records follow", Seeds(200);

@@ -267,6 +267,7 @@ impl Driver {
                     });
                 }
             }
+            PeerEvent::Refused(peer) => self.inputs.push(ReplicaInput::PeerRefused(peer)),
         }
     }
 

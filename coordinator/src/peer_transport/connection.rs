@@ -338,10 +338,18 @@ impl PeerTransport {
         if let CloseReason::Malformed(reason) = &end {
             sender.reject(reason.clone()).await;
         }
-        match self.events.send(PeerEvent::Disconnected(peer, sender)).await {
-            Ok(()) => end,
-            Err(_) => CloseReason::Local,
+        if self
+            .events
+            .send(PeerEvent::Disconnected(peer, sender))
+            .await
+            .is_err()
+        {
+            return CloseReason::Local;
         }
+        if let CloseReason::Peer(_) = end {
+            tokio::spawn(self.clone().check_for_exit(peer.replica, handshake.address));
+        }
+        end
     }
 
     /// Returns once the membership no longer authorizes the peer, which may have claimed an id before the log admitted

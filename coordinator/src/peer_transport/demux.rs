@@ -1,6 +1,7 @@
 //! Authenticates incoming connections, and demultiplexes peers and gRPC on one port by their first bytes.
 
 use super::PeerTransport;
+use super::connection::PeerConnection;
 use super::frames::PREFACE;
 use crate::connection_limit::{ConnectionLimiter, ConnectionPermit};
 use crate::security::{Client, Connection};
@@ -11,33 +12,35 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use synod_proto::net::{Io, handshakes};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::sync::mpsc;
 use tokio_stream::Stream;
-use tokio_util::sync::CancellationToken;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-/// Passes peer connections to `transport`, which serves them until `shutdown`. Yields all other connections with
-/// their bytes intact, or closes them if no permit is available. A connection from a peer needs no permit, so
-/// clients cannot lock out replicas.
+/// The connections that peers have opened, for [`PeerTransport::run`].
+pub(crate) struct InboundPeers(pub(super) mpsc::UnboundedReceiver<PeerConnection>);
+
+/// Separates the connections of peers from those of clients. The latter are yielded with their bytes intact, or closed if no
+/// permit is available. A connection from a peer needs no permit, so clients cannot lock out replicas.
 pub(crate) fn demultiplex<I, S>(
     connections: I,
     transport: PeerTransport,
     limiter: ConnectionLimiter,
-    shutdown: CancellationToken,
-) -> impl Stream<Item = io::Result<ClientStream>> + Send
+) -> (InboundPeers, impl Stream<Item = io::Result<ClientStream>> + Send)
 where
     I: Stream<Item = io::Result<S>> + Send,
     S: Io + Connected<ConnectInfo = TcpConnectInfo> + 'static,
 {
     let (max_pending, eviction_log) = (limiter.max_handshakes(), limiter.clone());
+    let (peers, inbound) = mpsc::unbounded_channel();
     let handshakes = connections.map(move |accepted| {
-        let (transport, limiter, shutdown) = (transport.clone(), limiter.clone(), shutdown.clone());
+        let (transport, limiter, peers) = (transport.clone(), limiter.clone(), peers.clone());
         let address = accepted
             .as_ref()
             .ok()
             .and_then(|socket| socket.connect_info().remote_addr);
         let handshake = async move {
             match accepted {
-                Ok(socket) => route(Box::new(socket), address, transport, &limiter, shutdown)
+                Ok(socket) => route(Box::new(socket), address, transport, &limiter, peers)
                     .await
                     .map(Ok),
                 Err(error) => Some(Err(error)),
@@ -45,7 +48,8 @@ where
         };
         (address, handshake)
     });
-    handshakes::run_bounded(handshakes, max_pending, move || eviction_log.log_eviction())
+    let clients = handshakes::run_bounded(handshakes, max_pending, move || eviction_log.log_eviction());
+    (InboundPeers(inbound), clients)
 }
 
 /// Runs the handshake of one connection. Returns it if it belongs to an admitted gRPC client.
@@ -54,7 +58,7 @@ async fn route(
     address: Option<SocketAddr>,
     transport: PeerTransport,
     limiter: &ConnectionLimiter,
-    shutdown: CancellationToken,
+    peers: mpsc::UnboundedSender<PeerConnection>,
 ) -> Option<ClientStream> {
     let accepting = transport.security.accept(socket, address, &transport.denials);
     let Connection {
@@ -69,7 +73,7 @@ async fn route(
     };
     if unread == PREFACE {
         let connection = transport.accept_handshake(io, &client).await?;
-        tokio::spawn(shutdown.run_until_cancelled_owned(transport.serve(connection)));
+        let _replica_has_stopped = peers.send(connection);
         return None;
     }
     let Some(_permit) = limiter.try_acquire() else {

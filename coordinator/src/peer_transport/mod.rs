@@ -12,6 +12,7 @@
 
 mod connection;
 mod demux;
+mod exit_check;
 mod frames;
 #[cfg(feature = "simulation")]
 pub mod fuzz;
@@ -23,11 +24,14 @@ pub(crate) use connection::{PeerRegistry, PeerSender, SendResult};
 pub(crate) use demux::demultiplex;
 
 use crate::security::{Client, Security};
+use demux::InboundPeers;
+use futures::StreamExt as _;
+use futures::future::join_all;
 use message::{Handshake, TransportMessage};
 use std::collections::BTreeMap;
 use synod_coordinator_core::paxos::Envelope;
 use synod_proto::ids::{ClusterName, ProcessNonce, ReplicaId};
-use synod_proto::net::DenialLog;
+use synod_proto::net::{Connector, DenialLog};
 use synod_proto::version::ProtocolVersion;
 use tokio::sync::mpsc;
 
@@ -52,6 +56,8 @@ pub(crate) enum PeerEvent {
     /// may have gone undetected.
     Connected(PeerProcess, PeerSender, String),
     Disconnected(PeerProcess, PeerSender),
+    /// After a connection had closed, the peer's address refused a new one.
+    Refused(ReplicaId),
 }
 
 /// This replica's endpoint for all peer connections.
@@ -60,8 +66,24 @@ pub(crate) struct PeerTransport {
     pub(crate) identity: LocalIdentity,
     pub(crate) peers: PeerRegistry,
     pub(crate) events: mpsc::Sender<PeerEvent>,
+    pub(crate) connector: Connector,
     pub(crate) security: Security,
     pub(crate) denials: DenialLog,
+}
+
+impl PeerTransport {
+    /// Dials the configured peers, and serves the connections in both directions, until the driver stops.
+    pub(crate) async fn run(self, InboundPeers(mut inbound): InboundPeers) {
+        let others = self
+            .identity
+            .peers
+            .iter()
+            .filter(|(peer, _)| **peer != self.identity.replica);
+        let dialing = join_all(others.map(|(peer, address)| self.clone().maintain(*peer, address.clone())));
+        let inbound = futures::stream::poll_fn(|cx| inbound.poll_recv(cx));
+        let serving = inbound.for_each_concurrent(None, |connection| self.clone().serve(connection));
+        tokio::join!(dialing, serving);
+    }
 }
 
 /// The identity that this replica presents in handshakes.
@@ -227,7 +249,6 @@ mod tests {
     use super::frames::PREFACE;
     use super::*;
     use std::future::ready;
-    use synod_proto::net::Connector;
     use tokio::io::AsyncReadExt as _;
 
     fn identity(cluster: &str, replica: u8, peers: &[u8]) -> LocalIdentity {
@@ -330,14 +351,15 @@ mod tests {
                 ..identity("orders", replica, &[1, 2])
             };
             let (events, mut received) = mpsc::channel(16);
-            let transport = |identity| PeerTransport {
+            let transport = |identity, connector| PeerTransport {
                 identity,
+                connector,
                 peers: PeerRegistry::default(),
                 events: events.clone(),
                 security: Security::Loopback,
                 denials: DenialLog::default(),
             };
-            let called = transport(of(2, is_called));
+            let called = transport(of(2, is_called), Connector::tcp());
             let connector = Connector::new(move |_| {
                 let (near, mut far) = tokio::io::duplex(1_000);
                 let called = called.clone();
@@ -351,7 +373,7 @@ mod tests {
                 });
                 ready(Ok(near))
             });
-            let caller = transport(of(1, calls)).maintain(connector, ReplicaId(2), "r2:7401".to_owned());
+            let caller = transport(of(1, calls), connector).maintain(ReplicaId(2), "r2:7401".to_owned());
             let caller = tokio::spawn(caller);
             let mut negotiated = Vec::new();
             while negotiated.len() < 2 {

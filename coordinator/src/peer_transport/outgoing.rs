@@ -9,7 +9,6 @@ use bytes::BytesMut;
 use std::io;
 use std::time::Duration;
 use synod_proto::ids::ReplicaId;
-use synod_proto::net::Connector;
 use synod_proto::random::Random;
 use synod_proto::version::ProtocolVersion;
 use tokio::io::AsyncWriteExt as _;
@@ -54,7 +53,7 @@ impl PeerTransport {
     /// Maintains a connection to `peer` until the driver stops. A peer with a lower id is expected to dial.
     /// If it does not, this side dials, so that a mismatch in addresses or cluster name is logged on both
     /// replicas.
-    pub(crate) async fn maintain(self, connector: Connector, peer: ReplicaId, address: String) {
+    pub(super) async fn maintain(self, peer: ReplicaId, address: String) {
         // Jitter keeps replicas that failed together from reconnecting in lockstep, unless no seed is
         // available.
         let mut random = Random::new(getrandom::u64().unwrap_or_default());
@@ -71,7 +70,7 @@ impl PeerTransport {
                     continue;
                 }
             }
-            let connecting = timeout(CONNECT_TIMEOUT, self.connect(&connector, peer, &address));
+            let connecting = timeout(CONNECT_TIMEOUT, self.connect(peer, &address));
             match connecting
                 .await
                 .unwrap_or(Err(DialError::Timeout(CONNECT_TIMEOUT)))
@@ -120,15 +119,10 @@ impl PeerTransport {
     ///
     /// A rejection carries only a message, so this side cannot tell whether the version was the cause. If it
     /// was not, the peer rejects every version, and the next attempt starts from the newest again.
-    async fn connect(
-        &self,
-        connector: &Connector,
-        peer: ReplicaId,
-        address: &str,
-    ) -> Result<PeerConnection, DialError> {
+    async fn connect(&self, peer: ReplicaId, address: &str) -> Result<PeerConnection, DialError> {
         let mut version = self.identity.newest_version;
         loop {
-            let opened = timeout(OPEN_TIMEOUT, connector.open(address)).await;
+            let opened = timeout(OPEN_TIMEOUT, self.connector.open(address)).await;
             let io = opened.map_err(|_| DialError::Timeout(OPEN_TIMEOUT))??;
             let connection = self.security.connect(io, address).await?;
             match self.initiate_handshake(connection, peer, version).await {

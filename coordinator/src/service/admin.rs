@@ -47,7 +47,6 @@ impl Admin for CoordinatorService {
     ) -> RpcResult<v1::ListHistoryResponse> {
         let (client, request) = self.authorize(request, Action::ListTransactions)?;
         let query = request.try_into();
-        let _turn = self.shared.history_query.acquire().await;
         // This query needs neither a session nor a quorum, so it is answered even during a shutdown.
         if let Ok(HistoryQuery::Follow { since, after }) = query {
             let follow = |responder| SessionEvent::FollowHistory(since, after, responder);
@@ -88,7 +87,7 @@ impl Admin for CoordinatorService {
     async fn resolve(&self, request: Request<v1::ResolveRequest>) -> RpcResult<v1::Decision> {
         let (client, request) = self.authorize(request, Action::Resolve)?;
         // Operators need not supply the cluster id: a request to this replica is meant for this cluster.
-        let cluster_id = self.query_driver(SessionEvent::Status).await?.cluster_id();
+        let cluster_id = self.replica_status().await?.cluster_id();
         let cluster_id = cluster_id.ok_or_else(|| {
             Status::unavailable("this cluster has not elected a leader yet; start a majority of its replicas")
         })?;

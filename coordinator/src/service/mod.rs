@@ -1,7 +1,7 @@
 //! The `Coordinator` gRPC service: the session stream for participants, and unary RPCs for scripts and other
 //! languages.
 //!
-//! This module converts between gRPC messages and the driver's requests and responses, and caches nothing.
+//! This module converts between gRPC messages and the driver's requests and responses.
 //! Every RPC starts with a check against the core's permission table. For the status, backups and the audit
 //! log, that is the only check; the core checks all other requests again, with their contents.
 
@@ -15,7 +15,7 @@ mod unary;
 use crate::peer_transport::PeerRegistry;
 use crate::security::{Client, Security};
 use crate::sessions::{SessionEvent, response_queue, shutting_down};
-use crate::status::redact;
+use crate::status::{ReplicaStatus, redact};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use stream::ResponseStream;
@@ -25,14 +25,15 @@ use synod_proto::net::DenialLog;
 use synod_proto::session::{Rejection, SessionRequest, SessionResponse};
 use synod_proto::v1;
 use synod_proto::v1::coordinator_server::Coordinator;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use unary::REQUEST;
 
 /// Maximum number of session streams per replica. One stream serves a whole process and costs a few queues,
-/// so this allows thousands of processes.
-const MAX_SESSIONS: usize = 4_096;
+/// so this allows thousands of processes, each with a second stream during a failover.
+const MAX_SESSIONS: usize = 32_768;
 
 /// Maximum number of concurrent unary RPCs. They are a convenience; the session is the hot path.
 const MAX_CALLS: usize = 4_096;
@@ -65,9 +66,11 @@ struct ServiceState {
     sessions: Arc<Semaphore>,
     calls: Arc<Semaphore>,
     waits: Arc<Semaphore>,
-    /// Admits one query of the history at a time. Each scans it in the driver, and many in one step would delay
-    /// decisions and heartbeats.
-    history_query: Semaphore,
+    /// Admits one query to the driver at a time. Each can take milliseconds, and many in one step would delay decisions and
+    /// heartbeats.
+    driver_query: Semaphore,
+    /// The last status, and when the driver was asked for it.
+    status: Mutex<Option<(Instant, ReplicaStatus)>>,
     denials: DenialLog,
     shutdown: CancellationToken,
 }
@@ -92,7 +95,8 @@ impl CoordinatorService {
             last_session_id: AtomicU64::new(0),
             sessions: Arc::new(Semaphore::new(MAX_SESSIONS)),
             calls: Arc::new(Semaphore::new(MAX_CALLS)),
-            history_query: Semaphore::new(1),
+            driver_query: Semaphore::new(1),
+            status: Mutex::default(),
             waits: Arc::new(Semaphore::new(MAX_WAITS)),
             denials: DenialLog::default(),
             shutdown,
@@ -153,9 +157,23 @@ impl CoordinatorService {
         &self,
         query: impl FnOnce(oneshot::Sender<T>) -> SessionEvent,
     ) -> Result<T, Status> {
+        let _turn = self.shared.driver_query.acquire().await;
         let (responder, receiver) = oneshot::channel();
         self.send_event(query(responder)).await?;
         receiver.await.map_err(|_| shutting_down())
+    }
+
+    /// Returns a status that is not older than this call. Concurrent callers share one, since it lists every database.
+    async fn replica_status(&self) -> Result<ReplicaStatus, Status> {
+        let called_at = Instant::now();
+        let mut last = self.shared.status.lock().await;
+        if let Some((_, status)) = last.as_ref().filter(|(asked_at, _)| *asked_at > called_at) {
+            return Ok(status.clone());
+        }
+        let asked_at = Instant::now();
+        let status = self.query_driver(SessionEvent::Status).await?;
+        *last = Some((asked_at, status.clone()));
+        Ok(status)
     }
 
     /// Like [`query_driver`](Self::query_driver), for a query that a replica may redirect to the leader.
@@ -224,7 +242,7 @@ impl Coordinator for CoordinatorService {
 
     async fn status(&self, request: Request<v1::StatusRequest>) -> RpcResult<v1::StatusResponse> {
         let (client, _) = self.authorize(request, Action::FindLeader)?;
-        let status = self.query_driver(SessionEvent::Status).await?;
+        let status = self.replica_status().await?;
         let shared = &self.shared;
         let mut status = status.into_response(
             &shared.cluster,
@@ -243,24 +261,60 @@ impl Coordinator for CoordinatorService {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::status::DriverStats;
+    use futures::future::join_all;
+    use synod_coordinator_core::paxos::durable::RecoveredState;
+    use synod_coordinator_core::replica::{Config, Replica};
+    use synod_proto::ids::ProcessNonce;
     use tonic::Code;
+
+    fn service(events: mpsc::Sender<SessionEvent>, shutdown: CancellationToken) -> CoordinatorService {
+        CoordinatorService::new(
+            "test".parse().expect("a valid cluster name"),
+            ReplicaId(1),
+            Incarnation([1; 16]),
+            PeerRegistry::default(),
+            Security::Loopback,
+            events,
+            shutdown,
+        )
+    }
+
+    /// The second query serves the callers that arrived while the first was running.
+    #[tokio::test]
+    async fn l12_concurrent_callers_share_a_status_that_is_not_older_than_their_call() {
+        let (events, mut received) = mpsc::channel(1_000);
+        let service = service(events, CancellationToken::new());
+        let config = Config::new(ReplicaId(1), [ReplicaId(1)].into(), Incarnation([1; 16]));
+        let replica = Replica::new(config, RecoveredState::default(), ProcessNonce(1), 1);
+        tokio::spawn(async move {
+            let mut stats = DriverStats::default();
+            while let Some(SessionEvent::Status(responder)) = received.recv().await {
+                stats.session_count += 1;
+                responder
+                    .send(ReplicaStatus::new(&replica, stats.clone()))
+                    .expect("the caller waits");
+            }
+        });
+        let query_number = async || {
+            service
+                .replica_status()
+                .await
+                .expect("a status")
+                .driver
+                .session_count
+        };
+        let numbers = join_all((0..20).map(|_| query_number())).await;
+        assert_eq!(numbers, [&[1][..], &[2; 19]].concat());
+        assert_eq!(query_number().await, 3);
+    }
 
     /// A20: the number of sessions and calls is bounded, and a permit is released when it is dropped.
     #[tokio::test]
     async fn a20_sessions_are_limited() {
         let (events, _received) = mpsc::channel(1);
         let shutdown = CancellationToken::new();
-        let cluster = "test".parse().expect("a valid cluster name");
-        let (replica, incarnation) = (ReplicaId(1), Incarnation([1; 16]));
-        let service = CoordinatorService::new(
-            cluster,
-            replica,
-            incarnation,
-            PeerRegistry::default(),
-            Security::Loopback,
-            events,
-            shutdown.clone(),
-        );
+        let service = service(events, shutdown.clone());
         let acquire_permit = || service.acquire_permit(&service.shared.sessions, "sessions", MAX_SESSIONS);
         let mut permits: Vec<_> = (0..MAX_SESSIONS)
             .map(|_| acquire_permit().expect("a permit"))
@@ -270,7 +324,7 @@ mod tests {
             (full.code(), full.message()),
             (
                 Code::ResourceExhausted,
-                "overloaded: 4096 sessions at this replica; back off and retry"
+                "overloaded: 32768 sessions at this replica; back off and retry"
             )
         );
         permits.pop();

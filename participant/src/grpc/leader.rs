@@ -22,14 +22,19 @@ use crate::tls::Tls;
 
 impl_debug_as_display!(LeaderError);
 
-/// Delay before a replica is asked again, and before a call is retried.
+/// Delay before a call is retried, and the longest one before a replica is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The shortest delay before a replica is asked again. It grows with the search's duration, since most elections take milliseconds.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(2);
+
+/// Interval at which a leader that is in use is pinged, and the time after which a ping without a response starts a search.
+const PING_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Delay before a replica is asked again after it denied access. Certificates and roles are reloaded slowly.
 const DENIED_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Idle time before a ping is sent. With the timeout below, it detects a leader that is paused during a call
-/// early enough to retry at its successor.
+/// Idle time before HTTP/2 sends a ping. With the timeout below, it detects a dead connection to a leader that is alive.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// See [`KEEP_ALIVE_INTERVAL`].
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -113,6 +118,26 @@ impl LeaderClient {
         self.find_until(Instant::now() + self.timeout).await
     }
 
+    /// Returns once `leader` has stopped responding and another replica leads. Use it beside a long request, which would
+    /// otherwise wait for seconds at a leader that is paused or whose machine is lost.
+    pub async fn successor(&self, leader: &LeaderConnection) -> LeaderConnection {
+        let mut client = CoordinatorClient::new(leader.channel.clone());
+        loop {
+            sleep(PING_INTERVAL).await;
+            let search = async {
+                sleep(PING_INTERVAL).await;
+                self.find().await
+            };
+            tokio::select! {
+                Ok(_) = client.status(v1::StatusRequest {}) => {}
+                found = search => match found {
+                    Ok(found) if found.status.replica != leader.status.replica => return found,
+                    _ => {}
+                }
+            }
+        }
+    }
+
     /// Runs `call` on a channel to the leader. It is run again after a redirect, a leader change or a broken
     /// connection, so it must be idempotent, as all of the coordinator's RPCs are.
     ///
@@ -122,15 +147,20 @@ impl LeaderClient {
         let deadline = Instant::now() + self.timeout;
         let mut redirected = None;
         loop {
-            let LeaderConnection {
-                address,
-                channel,
-                status: view,
-            } = match redirected.take() {
+            let leader = match redirected.take() {
                 Some(target) => target,
                 None => self.find_until(deadline).await?,
             };
-            let status = match timeout_at(deadline, call(channel)).await {
+            let result = tokio::select! {
+                biased;
+                result = timeout_at(deadline, call(leader.channel.clone())) => result,
+                successor = self.successor(&leader) => {
+                    redirected = Some(successor);
+                    continue;
+                }
+            };
+            let (address, view) = (leader.address, leader.status);
+            let status = match result {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(status)) => status,
                 Err(_) => Status::unavailable("the request timed out and its result is unknown; retry it"),
@@ -192,13 +222,14 @@ impl LeaderClient {
     }
 
     async fn find_until(&self, deadline: Instant) -> Result<LeaderConnection, LeaderError> {
+        let began_at = Instant::now();
         let silent = |address: &String| (address.clone(), "no response".to_owned());
         let mut reasons: BTreeMap<_, _> = self.addresses.iter().map(silent).collect();
         let first = |address: &String| self.probe(address.clone(), Duration::ZERO);
         let mut probes: FuturesUnordered<_> = reasons.keys().map(first).collect();
         let (mut denying, mut unreachable) = (BTreeMap::new(), BTreeSet::new());
         while let Ok(Some((address, result))) = timeout_at(deadline, probes.next()).await {
-            let mut delay = RETRY_DELAY;
+            let mut delay = (began_at.elapsed() / 4).clamp(MIN_RETRY_DELAY, RETRY_DELAY);
             denying.remove(&address);
             unreachable.remove(&address);
             let reason = match result {

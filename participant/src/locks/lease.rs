@@ -38,7 +38,7 @@ impl LeaseOptions {
     ///
     /// If the holder crashes, its locks remain held for the TTL. The holder can be partitioned from the
     /// coordinator for seven eighths of the TTL without losing them. With a TTL below 3 s, a failure of the
-    /// leader's machine can also cause their loss, because finding the next leader takes about 1 s.
+    /// leader's machine can also cause their loss, because electing the next leader can take 1 s.
     #[must_use]
     pub fn new(ttl: Duration) -> Self {
         Self {

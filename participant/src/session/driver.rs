@@ -102,7 +102,7 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
         connected,
         notice_log: NoticeLog::default(),
         stream: None,
-        probe: None,
+        probes: Vec::new(),
         responders: BTreeMap::new(),
         working: BTreeMap::new(),
         unbound: Vec::new(),
@@ -150,7 +150,7 @@ struct SessionDriver {
     connected: watch::Sender<Option<ClusterId>>,
     notice_log: NoticeLog,
     stream: Option<ActiveStream>,
-    probe: Option<ActiveStream>,
+    probes: Vec<ActiveStream>,
     responders: BTreeMap<RequestTicket, oneshot::Sender<CallerReply>>,
     working: BTreeMap<BranchId, CancellationToken>,
     /// The databases that wait for the first leader's cluster id, with their restore counts.
@@ -314,13 +314,13 @@ impl SessionDriver {
                 tracing::debug!(%address, "the leader is silent; probing another replica");
                 let mut probe = self.open_stream(connection, address);
                 probe.requests.send(request);
-                self.probe = Some(probe);
+                self.probes.push(probe);
             }
             SessionEffect::Disconnect { connection } => {
-                for stream in [&mut self.stream, &mut self.probe] {
-                    if let Some(stream) = stream.take_if(|stream| stream.connection == connection) {
-                        stream.task.abort();
-                    }
+                let is_selected = |stream: &mut ActiveStream| stream.connection == connection;
+                let probes = self.probes.extract_if(.., is_selected);
+                for stream in probes.chain(self.stream.take_if(is_selected)) {
+                    stream.task.abort();
                 }
             }
             SessionEffect::Send(request) => {
@@ -463,7 +463,7 @@ impl SessionDriver {
             tracing::warn!(%branch, "shutting down with a branch that has not voted; if it is already preparing, its \
                  rows stay locked until another instance or `synod database recover` finishes it");
         }
-        if let Some(probe) = self.probe.take() {
+        for probe in self.probes.drain(..) {
             probe.task.abort();
         }
         if let Some(ActiveStream {

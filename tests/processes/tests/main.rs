@@ -7,6 +7,7 @@ mod cli_client;
 mod coordinator_outages;
 mod crashes;
 mod disks;
+mod failover;
 mod faults;
 mod history;
 mod in_doubt;

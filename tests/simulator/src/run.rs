@@ -5,7 +5,7 @@ use crate::actors::ActorId;
 use crate::checkers::directories::DirectoryChecker;
 use crate::checkers::{CheckKind, require};
 use crate::clocks::true_wall;
-use crate::faults::{self, Fault, client_links, corruption, members, stalled_links, storm};
+use crate::faults::{self, Fault, client_links, closed_links, corruption, members, stalled_links, storm};
 use crate::network::NetworkConditions;
 use crate::rng::{index_of, pick, random_index, random_u32};
 use crate::schedule::Micros;
@@ -240,7 +240,8 @@ fn draw_schedule(spec: &RunSpec, max_gap_us: Micros) -> faults::FaultSchedule {
     if !needs_quiet_period {
         let storms = storm::draw(&mut stream(seed, b"storm\0"), &replicas, faults_us);
         let stalls = stalled_links::draw(&mut stream(seed, b"clog\0\0"), &replicas, pace);
-        plan.extend(storms.into_iter().chain(stalls));
+        let closings = closed_links::draw(&mut stream(seed, b"closed"), &replicas, pace);
+        plan.extend(storms.into_iter().chain(stalls).chain(closings));
         plan.sort_by_key(|(at, _)| *at);
     }
     let (mut first, mut machines) = (0, Vec::new());

@@ -57,6 +57,16 @@ fn l5_candidate_catches_up_before_proposing() -> CheckKind {
 }
 
 #[test]
+fn l12_leader_that_has_exited_is_replaced_at_once_in_one_ballot() -> CheckKind {
+    run_scenario("leader-exits")
+}
+
+#[test]
+fn l12_healthy_leader_keeps_its_office_when_its_connections_close() -> CheckKind {
+    run_scenario("connections-of-a-healthy-leader-close")
+}
+
+#[test]
 fn l10_two_wiped_replicas_do_not_admit_each_other() -> CheckKind {
     run_scenario("two-directories-wiped")
 }

@@ -274,8 +274,8 @@ impl LoadGenerator {
         self.sessions.iter_mut().for_each(BenchSession::wake);
     }
 
-    pub(super) fn is_over(&self) -> bool {
-        self.is_over
+    pub(super) fn is_running(&self) -> bool {
+        !self.is_over && self.denial.is_none()
     }
 
     // ---- transactions ----

@@ -5,24 +5,20 @@
 //! therefore cover only the coordinator, not the services' work or their disks.
 
 mod load;
+mod sessions;
 
-use super::client::{self, Endpoints, LEADER_TIMEOUT, REPLICA_TIMEOUT, ReplicaClient};
+use super::client::{self, Endpoints, LEADER_TIMEOUT, REPLICA_TIMEOUT};
 use super::exit::{CliError, ExitKind};
 use super::output::print;
 use super::signals::shut_down_on_signal;
-use crate::errors;
 use crate::progress::ProgressLine;
 use load::LoadGenerator;
 use serde_json::json;
-use std::pin::Pin;
+use sessions::Sessions;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
-use synod::grpc::{LeaderClient, LeaderError};
-use synod_proto::v1;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
 
 /// Timeout for the transactions still in flight at the end of the run.
@@ -33,15 +29,12 @@ const PACING_INTERVAL: Duration = Duration::from_millis(1);
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Delay between attempts to find the leader. It is short because failover time is measured too.
-const RECONNECT_DELAY: Duration = Duration::from_millis(10);
-
 #[derive(Debug, clap::Args)]
 pub(super) struct BenchArgs {
     #[command(flatten)]
     endpoints: Endpoints,
     /// Number of sessions. Each has its own connection, as a service does.
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=4096))]
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=16_384))]
     sessions: u16,
     /// Number of concurrent transactions across all sessions.
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=16_384))]
@@ -135,21 +128,28 @@ async fn run_sessions(args: &BenchArgs) -> Result<SharedLoad, CliError> {
     let (session_count, lane_count) = (args.sessions.into(), args.in_flight.into());
     let load = LoadGenerator::new(seed, session_count, lane_count, args.branches.into());
     let load = Arc::new(Mutex::new(load));
-    let mut sessions = JoinSet::new();
+    let sessions = Arc::new(Sessions::new(
+        load.clone(),
+        client,
+        args.endpoints.tls.connector()?,
+    ));
+    let mut tasks = JoinSet::new();
     for session in 0..session_count {
-        sessions.spawn(run_session(session, client.clone(), load.clone()));
+        let sessions = sessions.clone();
+        tasks.spawn(async move { sessions.run(session).await });
     }
     // Until the run is over, a session ends only if it is denied.
     tokio::select! {
         measured = measure(args, &load) => measured?,
-        _ = sessions.join_next() => {
+        denial = sessions.follow_leader() => return Err(CliError::new(ExitKind::Failed, denial)),
+        _ = tasks.join_next() => {
             let denial = lock(&load).denial.take();
             return Err(CliError::new(ExitKind::Failed, denial.unwrap_or_default()));
         }
     }
     // Close the connections gracefully: the leader retains a commit forever if its acknowledgement is lost.
     lock(&load).end();
-    let _ = timeout(END_TIMEOUT, sessions.join_all()).await;
+    let _ = timeout(END_TIMEOUT, tasks.join_all()).await;
     Ok(load)
 }
 
@@ -200,65 +200,6 @@ async fn wait_until(limit: Duration, mut condition: impl FnMut() -> bool) -> boo
         }
     };
     timeout(limit, come).await.is_ok()
-}
-
-/// Keeps a session connected to the current leader, until the run is over or is denied.
-async fn run_session(session: usize, client: LeaderClient, load: SharedLoad) {
-    let is_running = |load: &LoadGenerator| !load.is_over() && load.denial.is_none();
-    while is_running(&lock(&load)) {
-        if let Err(reason) = connect(session, &client, &load).await {
-            lock(&load).end_reason = reason;
-            sleep(RECONNECT_DELAY).await;
-        }
-    }
-}
-
-/// Runs one connection of a session until it closes.
-async fn connect(session: usize, client: &LeaderClient, load: &SharedLoad) -> Result<(), String> {
-    let leader = client.find().await.map_err(|error| {
-        if matches!(error, LeaderError::Rejected { .. }) {
-            lock(load).denial = Some(error.to_string());
-        }
-        error.to_string()
-    });
-    let mut leader = ReplicaClient::new(leader?.channel);
-    let messages = RequestStream {
-        session,
-        connection: lock(load).connect(session),
-        load: load.clone(),
-    };
-    let format_status = |status: tonic::Status| {
-        let text = errors::format_status(&status);
-        if errors::exit_kind(&status) == ExitKind::Failed {
-            lock(load).denial = Some(text.clone());
-        }
-        text
-    };
-    let mut responses = leader
-        .coordinator
-        .session(messages)
-        .await
-        .map_err(format_status)?
-        .into_inner();
-    while let Some(message) = responses.message().await.map_err(format_status)? {
-        lock(load).on_message(session, message, Instant::now())?;
-    }
-    Ok(())
-}
-
-/// The outgoing message stream of one session connection.
-struct RequestStream {
-    session: usize,
-    connection: u64,
-    load: SharedLoad,
-}
-
-impl Stream for RequestStream {
-    type Item = v1::SessionRequests;
-
-    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        lock(&self.load).poll_message(self.session, self.connection, context)
-    }
 }
 
 /// The state shared by all sessions. They run on one thread, so the lock is never contended.

@@ -24,6 +24,10 @@ const GRACE_US: u64 = 2_500_000;
 /// an initiator that does not fit keep their deadlines.
 const MAX_TRACKED: usize = 4096;
 
+/// Number of notifications after which the other lost initiators wait for the next heartbeat. Each session gets one for each, so
+/// the loss of half a large fleet would otherwise occupy the leader for seconds.
+const MAX_NOTIFICATIONS_PER_HEARTBEAT: usize = 4096;
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Initiators {
     /// Time for which this leader has run, counted in heartbeats. A pause of the leader, during which no
@@ -94,10 +98,12 @@ impl Initiators {
         // By then, all of the initiator's transactions are past their deadlines.
         self.lost
             .retain(|_, since_us| now_us - *since_us < MAX_DEADLINE_MS * 1000);
+        let mut notification_count = 0;
         self.absent.retain(|&initiator, absent| {
-            if now_us - absent.since_us < GRACE_US {
+            if now_us - absent.since_us < GRACE_US || notification_count >= MAX_NOTIFICATIONS_PER_HEARTBEAT {
                 return true;
             }
+            notification_count += self.sessions.len();
             if self.lost.len() >= MAX_TRACKED {
                 let oldest = self.lost.iter().min_by_key(|(_, since_us)| **since_us);
                 let oldest = *oldest.expect("the map is full").0;

@@ -8,7 +8,6 @@ use super::{LeaderContext, LeaderState, contradictions};
 use crate::state_machine::outcomes::OutcomeRecord;
 use crate::state_machine::queries::MAX_LIST_BRANCHES;
 use alloc::boxed::Box;
-use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
 use synod_proto::auth::Principal;
@@ -48,6 +47,19 @@ pub(super) enum ReadQuery {
     Rejected(Rejection),
 }
 
+impl ReadQuery {
+    /// Returns whether the query scans a table or the history, which can take milliseconds.
+    fn is_scan(&self) -> bool {
+        matches!(
+            self,
+            Self::Transactions { .. }
+                | Self::InDoubt { .. }
+                | Self::History(_)
+                | Self::Locks(_, LockServiceRequest::List { .. })
+        )
+    }
+}
+
 /// A query waiting for a heartbeat round.
 #[derive(Clone, Debug)]
 struct QueuedRead {
@@ -72,15 +84,21 @@ impl Hash for QueuedRead {
 /// Pending reads, in arrival order.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct ReadQueue {
-    waiting: VecDeque<QueuedRead>,
+    waiting: Vec<QueuedRead>,
 }
 
 impl ReadQueue {
-    /// Takes the reads that this heartbeat round confirmed.
+    /// Takes the reads that this heartbeat round confirmed, but only the first scan. The other scans start further rounds, so no
+    /// number of them can delay a heartbeat.
     fn take_confirmed(&mut self, round: u64) -> Vec<QueuedRead> {
-        let confirmed = self.waiting.iter().take_while(|read| read.round <= round);
-        let count = confirmed.count();
-        self.waiting.drain(..count).collect()
+        let mut has_scan = false;
+        let is_due = |read: &mut QueuedRead| {
+            if read.round <= round && read.query.is_scan() && core::mem::replace(&mut has_scan, true) {
+                read.round = round + 1;
+            }
+            read.round <= round
+        };
+        self.waiting.extract_if(.., is_due).collect()
     }
 
     pub(super) fn close_session(&mut self, session: SessionId) {
@@ -120,7 +138,7 @@ impl LeaderState {
     fn await_round(&mut self, cx: &mut LeaderContext<'_>, requester: Option<Requester>, query: ReadQuery) {
         let is_first = self.reads.waiting.is_empty();
         let round = self.paxos.next_round();
-        self.reads.waiting.push_back(QueuedRead {
+        self.reads.waiting.push(QueuedRead {
             round,
             requester,
             query,
@@ -131,7 +149,7 @@ impl LeaderState {
     }
 
     /// Starts the next round for the reads that arrived during the last one, once that is confirmed. A read
-    /// thus takes at most two rounds, and reads have at most one round in flight.
+    /// other than a scan thus takes at most two rounds, and reads have at most one round in flight.
     pub(super) fn begin_waiting_round(&mut self, cx: &mut LeaderContext<'_>) {
         if !self.reads.waiting.is_empty() && self.paxos.is_round_confirmed(cx.members) {
             self.send_heartbeats(cx);

@@ -55,8 +55,10 @@ pub(crate) struct ElectionState {
     is_round_expected: bool,
     /// When to start an election, unless a leader makes contact first.
     pub(crate) deadline: Timestamp,
-    /// Time of the last message from a leader that has a quorum.
+    /// Time of the last message from a leader that has a quorum, unless that leader is gone.
     leader_contact_at: Option<Timestamp>,
+    /// The same, but it outlasts the leader.
+    led_at: Option<Timestamp>,
     /// Pre-vote counter. It starts at a random value, so that responses to a previous process do not count.
     attempt: u64,
     granted: BTreeSet<ReplicaId>,
@@ -86,6 +88,7 @@ impl ElectionState {
             is_round_expected: true,
             deadline: Timestamp(u64::MAX),
             leader_contact_at: None,
+            led_at: None,
             attempt: random.next_u64() >> 1,
             granted: BTreeSet::new(),
             max_round,
@@ -131,12 +134,15 @@ impl ElectionState {
         ));
     }
 
-    /// Schedules an early election after the leader stepped down, with jitter so that replicas do not
-    /// collide.
-    pub(crate) fn expedite_election(&mut self, now: Timestamp, random: &mut Random) {
+    /// Forgets a leader that is gone, and starts an election at `turn_at` at the latest.
+    pub(crate) fn expedite(&mut self, turn_at: Timestamp) {
         self.leader_contact_at = None;
-        let soon = now.plus(random.between(0, self.timing.heartbeat_us));
-        self.deadline = self.deadline.min(soon);
+        self.deadline = self.deadline.min(turn_at);
+    }
+
+    /// Gives the replica whose pre-vote this one has granted the time to sync its ballot, so that the two do not collide.
+    pub(crate) fn give_way(&mut self, now: Timestamp) {
+        self.deadline = self.deadline.max(now.plus(self.timing.heartbeat_us));
     }
 
     pub(crate) fn on_leader_contact(&mut self, now: Timestamp, is_same_leader: bool, random: &mut Random) {
@@ -145,13 +151,22 @@ impl ElectionState {
         {
             self.hold_timeouts(now, |timeout_us| now.since(at) < timeout_us);
         }
+        self.led_at = Some(now);
         self.reset_timer(now, random);
+    }
+
+    pub(crate) fn has_leader_contact(&self, now: Timestamp, timeout_us: u64) -> bool {
+        self.leader_contact_at
+            .is_some_and(|at| now.since(at) < timeout_us)
+    }
+
+    pub(crate) fn led_at(&self) -> Option<Timestamp> {
+        self.led_at
     }
 
     /// Returns whether to grant a pre-vote.
     pub(crate) fn would_promise(&self, now: Timestamp) -> bool {
-        self.leader_contact_at
-            .is_none_or(|at| now.since(at) >= self.timing.min_election_timeout_us)
+        !self.has_leader_contact(now, self.timing.min_election_timeout_us)
     }
 
     pub(crate) fn observe_round(&mut self, round: u64) {

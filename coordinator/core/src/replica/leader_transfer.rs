@@ -81,14 +81,17 @@ impl Replica {
     fn transfer_blocker(&self, now: Now) -> Option<String> {
         let own = self.config.replica;
         let reached: BTreeSet<ReplicaId> = self.peers.connected().chain([own]).collect();
-        let lags = self.learner.is_request_pending(now.monotonic) || self.checkpoints.is_storing_chunk();
         let blocker = match self.candidacy_blocker() {
             Some(blocker) => blocker,
-            None if lags => "it is still catching up",
+            None if self.is_catching_up(now) => "it is still catching up",
             None if !self.members.is_quorum(&reached) => "it is not connected to a majority",
             None => return None,
         };
         Some(blocker.into())
+    }
+
+    pub(super) fn is_catching_up(&self, now: Now) -> bool {
+        self.learner.is_request_pending(now.monotonic) || self.checkpoints.is_storing_chunk()
     }
 }
 

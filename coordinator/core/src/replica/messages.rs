@@ -198,6 +198,9 @@ impl Replica {
             }
             _ => self.election.would_promise(now.monotonic),
         };
+        if granted && is_of_members {
+            self.election.give_way(now.monotonic);
+        }
         let round = self.election.max_round.max(self.acceptor.promised().round);
         let decided_up_to = self.acceptor.meta().decided_up_to;
         let response = PeerMessage::PreVoteResponse {
@@ -389,8 +392,7 @@ impl Replica {
         }
         if !has_quorum {
             if matches!(self.role, PaxosRole::Follower { leader: Some(known) } if known == ballot) {
-                self.role = PaxosRole::Follower { leader: None };
-                self.election.expedite_election(now.monotonic, &mut self.random);
+                self.on_leader_gone(now, from);
             }
             // Still respond to a leader without a quorum, so that it can regain one.
         } else {

@@ -1,14 +1,15 @@
 //! A replica: a member of the Paxos group, and the transaction coordinator while it is the leader.
 //!
 //! [`Replica::step`] is the entry point. The Paxos roles are in `messages` (elections, phase 1, the
-//! acceptor), `replication` (phase 2 and applying decided slots), `leader_transfer`, `catch_up` and
-//! `checkpoints`. `admission` and `handshake` determine which data directories may participate. `scrub` and
+//! acceptor), `replication` (phase 2 and applying decided slots), `failover`, `leader_transfer`, `catch_up`
+//! and `checkpoints`. `admission` and `handshake` determine which data directories may participate. `scrub` and
 //! `divergence` detect corruption. Leader-only work is in `leader`.
 
 mod admission;
 mod catch_up;
 mod checkpoints;
 mod divergence;
+mod failover;
 mod handshake;
 mod leader_transfer;
 mod messages;
@@ -73,11 +74,12 @@ pub enum ReplicaInput {
         address: String,
     },
     /// The connection to this peer process closed or timed out, so a new process of the peer may replace it.
-    /// Elections ignore connection state, except in a leader transfer.
     PeerDisconnected {
         peer: ReplicaId,
         process: ProcessNonce,
     },
+    /// After a connection to this peer had closed, its address refused a new one.
+    PeerRefused(ReplicaId),
     Request {
         session: SessionId,
         /// The sender, as authenticated by the transport. The same for all requests of a session.
@@ -203,6 +205,8 @@ pub struct Replica {
     is_draining: bool,
     /// A pending leader transfer request, which gets its response once this replica leads.
     transfer_request: Option<(SessionId, Principal, SessionRequest)>,
+    /// The `Attach` requests that wait for the end of an election, at most one per session.
+    held: BTreeMap<SessionId, (Principal, SessionRequest)>,
     ignored: Vec<IgnoreReason>,
     stats: CoreStats,
     deferred_drop: DeferredDrop,
@@ -261,6 +265,7 @@ impl Replica {
             storage: StorageState::Writable,
             is_draining: false,
             transfer_request: None,
+            held: BTreeMap::new(),
             ignored: Vec::new(),
             stats: CoreStats::default(),
             deferred_drop: DeferredDrop::default(),
@@ -377,6 +382,7 @@ impl Replica {
             self.apply_deferred(now, &mut effects);
         }
         self.on_time(now, &mut effects);
+        self.release_held(now, &mut effects);
         self.propose_waiting(now, &mut effects);
         self.finish_step(&mut effects);
         effects
@@ -395,12 +401,14 @@ impl Replica {
             ReplicaInput::PeerDisconnected { peer, process } => {
                 self.on_peer_disconnected(peer, process, effects);
             }
+            ReplicaInput::PeerRefused(peer) => self.on_peer_refused(now, peer),
             ReplicaInput::Request {
                 session,
                 principal,
                 request,
             } => self.on_request(now, (session, &principal), request, effects),
             ReplicaInput::SessionClosed(session) => {
+                self.held.remove(&session);
                 if let PaxosRole::Leader(leadership) = &mut self.role {
                     leadership.close_session(session);
                 }
@@ -436,10 +444,9 @@ impl Replica {
                     .map_or(heartbeat_at, |at| at.min(heartbeat_at))
             }
         };
-        match self.has_pending_handshake() {
-            true => Some(own.min(self.hello_at)),
-            false => Some(own),
-        }
+        let hello_at = self.has_pending_handshake().then_some(self.hello_at);
+        let release_at = self.hold_deadline().filter(|_| !self.held.is_empty());
+        [Some(own), hello_at, release_at].into_iter().flatten().min()
     }
 
     /// Recycles a step's response buffer after its contents were sent, so that a later step need not
@@ -526,6 +533,13 @@ impl Replica {
         {
             let audit_info = audit_info.clone();
             return self.on_transfer_request(now, (session, principal), (request, audit_info), effects);
+        }
+        if matches!(request, SessionRequest::Attach { .. })
+            && self.awaits_successor(now)
+            && !self.held.contains_key(&session)
+        {
+            self.held.insert(session, (principal.clone(), request));
+            return;
         }
         // This replica may not know the latest owner, so it leaves the denial to the leader.
         let is_foreign = matches!(&request, SessionRequest::Inquire { resource, .. }

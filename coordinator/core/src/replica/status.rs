@@ -337,7 +337,7 @@ impl Replica {
             self.is_draining,
         )
             .hash(state);
-        (&self.transfer_request, self.is_relearning).hash(state);
+        (&self.transfer_request, &self.held, self.is_relearning).hash(state);
     }
 
     /// Like [`hash_state`](Self::hash_state), but covers only what consensus depends on. It also excludes

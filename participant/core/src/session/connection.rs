@@ -606,14 +606,11 @@ impl Session {
         self.config.addresses.iter().chain(&self.connection.discovered)
     }
 
-    /// Converts a `host:port` hint to a URI with the scheme of the configured addresses.
+    /// Gives a `host:port` hint the scheme of the configured addresses, if they have one, so that it can be compared with them.
     pub(super) fn uri(&self, hint: String) -> String {
-        if hint.contains("://") {
-            return hint;
+        match self.config.addresses[0].split_once("://") {
+            Some((scheme, _)) if !hint.contains("://") => format!("{scheme}://{hint}"),
+            _ => hint,
         }
-        let scheme = self.config.addresses[0]
-            .split_once("://")
-            .map_or("http", |(scheme, _)| scheme);
-        format!("{scheme}://{hint}")
     }
 }

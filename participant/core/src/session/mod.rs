@@ -171,7 +171,7 @@ impl Session {
             SessionInput::Lost { connection, .. } | SessionInput::Denied { connection, .. }
                 if self.is_probe(connection) =>
             {
-                self.close_probe(&mut effects);
+                self.close_probe(connection, &mut effects);
             }
             SessionInput::Opened { connection } => self.on_opened(connection, &mut effects),
             SessionInput::Lost { connection, reason } => self.on_lost(now, connection, reason, &mut effects),
@@ -290,7 +290,7 @@ impl Session {
         effects: &mut Vec<SessionEffect>,
     ) {
         if self.is_probe(connection) {
-            return self.on_probe_response(now, &response, leader, effects);
+            return self.on_probe_response(now, connection, &response, leader, effects);
         }
         if self.connection.serving() == Some(connection) && self.on_leader_message(now, &response, effects) {
             if let SessionResponse::Rejected {

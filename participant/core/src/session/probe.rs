@@ -1,14 +1,18 @@
 //! Detection of a leader that hangs without closing its connections, and the search for its successor.
 //!
 //! While the session has requests or branches, it *pings* a leader that has been silent for a while. If the
-//! ping gets no response either, it *probes* the other replicas, one at a time, on a second stream. Both are
+//! ping gets no response either, it *probes* the other replicas, each on a stream of its own. Both are
 //! an `Attach` without databases or an instance, which changes nothing at the coordinator.
+//!
+//! A replica that misses the leader too holds the probe until the election has ended (L12). So the first probe starts
+//! before that election, and stays open beside the later ones, which are needed only if it has gone to a dead replica.
 //!
 //! The session leaves its stream only for a replica that has accepted a probe, and is therefore a leader. A
 //! leader hint is not enough: it may be stale, or another address of the silent replica. A leader that is
 //! merely slow thus keeps the session and its requests.
 
 use super::{ConnectionId, Session, SessionEffect, SessionTimer};
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -16,8 +20,12 @@ use synod_proto::ids::RequestId;
 use synod_proto::session::{SessionRequest, SessionResponse};
 use synod_proto::time::{Now, Timestamp};
 
-/// Time after which a replica that has not responded to a probe is skipped.
+/// Time after which a probe without a response is closed.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The interval between probes doubles after each round of the replicas, at most this often. The sessions of a slow leader
+/// would otherwise flood its followers with connections.
+const MAX_DOUBLINGS: usize = 3;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct LeaderMonitor {
@@ -26,13 +34,14 @@ pub(super) struct LeaderMonitor {
     silent_since: Timestamp,
     /// The ping that has no response yet.
     ping: Option<RequestId>,
-    probe: Option<Probe>,
-    probe_count: usize,
+    /// At most one for each address.
+    probes: BTreeMap<ConnectionId, Probe>,
+    /// Number of times that it was an address's turn to be probed, since the leader's last message.
+    turn_count: usize,
 }
 
 #[derive(Clone, Debug)]
 struct Probe {
-    connection: ConnectionId,
     address: String,
     deadline: Timestamp,
     /// Whether it follows a leader hint. Only one is followed, so that stale hints cannot form a loop.
@@ -53,24 +62,26 @@ impl Session {
     pub(super) fn on_monitor_timer(&mut self, now: Now, effects: &mut Vec<SessionEffect>) {
         let Some(interval) = self.ping_interval() else {
             self.monitor.is_timer_set = false;
-            return self.close_probe(effects);
+            return self.close_probes(effects, |_| true);
         };
         let ping_at = self.monitor.silent_since.plus_duration(interval);
         if now.monotonic < ping_at {
             return self.set_monitor_timer(ping_at);
         }
-        let probe = self.monitor.probe.as_ref();
+        let mut delay = interval / 2;
         if self.monitor.ping.is_none() {
             let request = self.next_request();
             self.monitor.ping = Some(request);
             effects.push(SessionEffect::Send(self.empty_attach(request)));
-        } else if probe.is_none_or(|probe| now.monotonic >= probe.deadline) {
-            let others: Vec<&String> = self.other_addresses().collect();
-            let address = others[self.monitor.probe_count % others.len()].clone();
-            self.monitor.probe_count += 1;
+        } else {
+            self.close_probes(effects, |probe| probe.deadline <= now.monotonic);
+            let others: Vec<String> = self.other_addresses().cloned().collect();
+            let address = others[self.monitor.turn_count % others.len()].clone();
+            self.monitor.turn_count += 1;
             self.open_probe(now, address, false, effects);
+            delay *= 1 << (self.monitor.turn_count / others.len()).min(MAX_DOUBLINGS);
         }
-        self.set_monitor_timer(now.monotonic.plus_duration(interval / 2));
+        self.set_monitor_timer(now.monotonic.plus_duration(delay));
     }
 
     /// Records a message from the leader, and returns whether it is the response to the ping. That response
@@ -82,7 +93,8 @@ impl Session {
         effects: &mut Vec<SessionEffect>,
     ) -> bool {
         self.monitor.silent_since = now.monotonic;
-        self.close_probe(effects);
+        self.monitor.turn_count = 0;
+        self.close_probes(effects, |_| true);
         let (SessionResponse::Attached { request, .. } | SessionResponse::Rejected { request, .. }) =
             response
         else {
@@ -92,21 +104,21 @@ impl Session {
     }
 
     pub(super) fn is_probe(&self, connection: ConnectionId) -> bool {
-        let probe = self.monitor.probe.as_ref();
-        probe.is_some_and(|probe| probe.connection == connection)
+        self.monitor.probes.contains_key(&connection)
     }
 
     pub(super) fn on_probe_response(
         &mut self,
         now: Now,
+        connection: ConnectionId,
         response: &SessionResponse,
         leader: Option<String>,
         effects: &mut Vec<SessionEffect>,
     ) {
-        let Some(probe) = self.monitor.probe.clone() else {
+        let Some(probe) = self.monitor.probes.get(&connection).cloned() else {
             return;
         };
-        self.close_probe(effects);
+        self.close_probe(connection, effects);
         if let SessionResponse::Attached {
             cluster_id,
             restore_count,
@@ -126,17 +138,22 @@ impl Session {
 
     /// Discards the state that belongs to the stream that has just ended.
     pub(super) fn reset_monitor(&mut self, effects: &mut Vec<SessionEffect>) {
-        self.close_probe(effects);
+        self.close_probes(effects, |_| true);
         self.monitor = LeaderMonitor::default();
         self.timers.cancel(SessionTimer::Monitor);
     }
 
-    pub(super) fn close_probe(&mut self, effects: &mut Vec<SessionEffect>) {
-        if let Some(Probe { connection, .. }) = self.monitor.probe.take() {
-            effects.push(SessionEffect::Disconnect { connection });
-        }
+    pub(super) fn close_probe(&mut self, connection: ConnectionId, effects: &mut Vec<SessionEffect>) {
+        self.monitor.probes.remove(&connection);
+        effects.push(SessionEffect::Disconnect { connection });
     }
 
+    fn close_probes(&mut self, effects: &mut Vec<SessionEffect>, filter: impl Fn(&Probe) -> bool) {
+        let closed = self.monitor.probes.extract_if(.., |_, probe| filter(probe));
+        effects.extend(closed.map(|(connection, _)| SessionEffect::Disconnect { connection }));
+    }
+
+    /// Probes an address, unless a probe of it is still open.
     fn open_probe(
         &mut self,
         now: Now,
@@ -144,16 +161,18 @@ impl Session {
         is_redirected: bool,
         effects: &mut Vec<SessionEffect>,
     ) {
-        self.close_probe(effects);
+        if self.monitor.probes.values().any(|probe| probe.address == address) {
+            return;
+        }
         let (connection, request) = (self.connection.next_id(), self.next_request());
-        self.monitor.probe = Some(Probe {
-            connection,
+        let probe = Probe {
             address: address.clone(),
             deadline: now
                 .monotonic
                 .plus_duration(PROBE_TIMEOUT * self.timeout_factor(now)),
             is_redirected,
-        });
+        };
+        self.monitor.probes.insert(connection, probe);
         effects.push(SessionEffect::Probe {
             connection,
             address,

@@ -285,8 +285,8 @@ pub enum SessionEffect {
         /// The replica's URI.
         address: String,
     },
-    /// Open a second stream to this address and send the request on it. Its events are reported like those of
-    /// the current stream, which stays open. There is at most one probe at a time.
+    /// Open a further stream to this address and send the request on it. Its events are reported like those of
+    /// the current stream, which stays open. There is at most one probe for each address.
     Probe {
         connection: ConnectionId,
         /// The replica's URI.
@@ -513,14 +513,14 @@ pub struct SessionConfig {
     pub is_tool: bool,
     /// Initial backoff before trying another replica.
     pub connect_backoff: Duration,
-    /// Maximum reconnect backoff. It stays below the failover time of about half a second.
+    /// Maximum reconnect backoff, at which a cluster without a leader is polled.
     pub max_connect_backoff: Duration,
     /// Timeout for opening and attaching a stream. Like the response timeout, it grows if it expires repeatedly.
     pub attach_timeout: Duration,
     /// Time after which a silent stream is closed while a response is expected.
     pub response_timeout: Duration,
-    /// Time after which a silent leader is pinged. The other replicas are probed at half this interval until
-    /// it responds. `None` disables both.
+    /// Time after which a silent leader is pinged. After half of it again, the other replicas are probed until
+    /// it responds. The sum stays below the election timeout. `None` disables both.
     pub ping_interval: Option<Duration>,
     /// Time without a leader after which new work is rejected. It covers several rounds of an election.
     pub outage_grace: Duration,
@@ -557,7 +557,7 @@ impl SessionConfig {
             max_connect_backoff: Duration::from_millis(100),
             attach_timeout: Duration::from_secs(2),
             response_timeout: Duration::from_secs(3),
-            ping_interval: Some(Duration::from_millis(500)),
+            ping_interval: Some(Duration::from_millis(150)),
             outage_grace: Duration::from_secs(5),
             max_pending_requests: 8192,
             max_branches: 65_536,

@@ -169,6 +169,8 @@ const REQUIRED: &[CoveragePoint] = &[
     ("network", "paused service resumed with a backlog"),
     ("network", "broken session undetected for 2 s"),
     ("network", "stream severed silently"),
+    ("network", "connection of running peers closed"),
+    ("network", "address of an exited peer refuses"),
     ("partition", "chain"),
     ("partition", "star"),
     ("partition", "star with a lagging hub"),

@@ -1,6 +1,7 @@
 //! Faults as data: a fault schedule is a list of times and faults, generated from a seed or written by hand.
 
 pub mod client_links;
+pub mod closed_links;
 pub mod corruption;
 pub mod members;
 pub mod stalled_links;
@@ -39,6 +40,8 @@ pub enum Fault {
     /// Stalls one direction of the link between two replicas for this long, then delivers the buffered
     /// messages in order.
     StallLink(ReplicaId, ReplicaId, Micros),
+    /// Closes the connection between two running replicas, and keeps it closed for this long.
+    CloseLink(ReplicaId, ReplicaId, closed_links::Redial, Micros),
     /// Sets the network topology: exactly these pairs of replicas are connected.
     Topology(BTreeSet<(ReplicaId, ReplicaId)>),
     /// Cuts the candidate or leader with the highest ballot off, in one direction, from the peers that the

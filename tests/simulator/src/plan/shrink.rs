@@ -203,6 +203,7 @@ fn length_of(fault: &mut Fault) -> Option<&mut Micros> {
         | Fault::PauseActor(_, length)
         | Fault::SlowDisk(_, length)
         | Fault::StallLink(_, _, length)
+        | Fault::CloseLink(_, _, _, length)
         | Fault::StallClientLink(_, _, length)
         | Fault::CutCalls(_, _, length)
         | Fault::CutClientLink(_, _, _, length) => Some(length).filter(|length| **length > 1_000),

@@ -4,6 +4,7 @@
 
 mod clocks;
 mod corruption;
+mod failover;
 mod log;
 mod lost_commits;
 mod members;
@@ -20,7 +21,7 @@ use crate::checkers::CheckKind;
 /// Runs a scenario. Fails if a checker reports a violation or the scenario's rule is broken.
 pub type Scenario = fn() -> CheckKind;
 
-pub const ALL: [(&str, Scenario); 33] = [
+pub const ALL: [(&str, Scenario); 35] = [
     ("last-record-lost", log::last_record_lost),
     ("lost-record-with-lower-value", log::lost_record_with_lower_value),
     ("two-values-in-one-slot", log::two_values_in_one_slot),
@@ -53,6 +54,11 @@ pub const ALL: [(&str, Scenario); 33] = [
         readmission::promise_from_previous_incarnation,
     ),
     ("full-disk-during-proposal", log::full_disk_during_proposal),
+    ("leader-exits", failover::leader_exits),
+    (
+        "connections-of-a-healthy-leader-close",
+        failover::connections_of_a_healthy_leader_close,
+    ),
     ("membership-churn", members::membership_churn),
     ("snapshot-without-leader", snapshots::snapshot_without_leader),
     ("rolling-upgrade", upgrade::rolling_upgrade),

@@ -18,10 +18,9 @@ const HANDSHAKES_US: Micros = 450_000;
 /// Delay of a candidate's phase 1 request; shorter than the candidate's timeout.
 const LATE_US: Micros = 2_000_000;
 
-/// Timing for a replica that becomes a candidate first after a leader steps down, and that has a long
-/// timeout.
+/// Timing for a replica that loses the first election, and that remains a candidate for long.
 const CANDIDATE_TIMING: Timing = Timing {
-    heartbeat_us: 1_000,
+    heartbeat_us: 50_000,
     min_election_timeout_us: 600_000,
     max_election_timeout_us: 2 * LATE_US,
 };
@@ -134,7 +133,7 @@ pub(super) fn promise_from_previous_incarnation() -> CheckKind {
     };
     let role = |world: &World, id| world.status(id).map(|status| status.role);
 
-    world.on_fault(Fault::Drain(previous))?;
+    world.on_fault(Fault::TransferLeadership(candidate))?;
     let is_candidate = |world: &World| role(world, candidate) == Some(RoleName::Candidate);
     // Its phase 1 requests are sent once its own promise is on disk.
     let has_sent_prepare = |world: &World| is_candidate(world) && world.hosts[&candidate].is_synced();

@@ -105,6 +105,7 @@ impl World {
                 self.time_out_connections(from, to);
             }
             Fault::StallLink(from, to, length) => self.stall(DeliveryPath::PeerLink(from, to), length),
+            Fault::CloseLink(one, other, redial, length) => self.close_link(one, other, redial, length),
             Fault::Topology(open) => {
                 self.note_partition(&open);
                 self.set_topology(|from, to| open.contains(&(from, to)));

@@ -77,6 +77,11 @@ pub(crate) enum SimEvent {
         peer: ReplicaId,
         process: ProcessNonce,
     },
+    /// A replica has dialed a peer after their connection closed.
+    Redialed {
+        replica: ReplicaId,
+        peer: ReplicaId,
+    },
     Clone(ReplicaId, cloned_replicas::CloneEvent),
     Request {
         session: SessionId,
@@ -233,6 +238,8 @@ pub struct World {
     /// Randomness for streams, and for calls between services that use the participant library.
     streams_random: Random,
     links_random: Random,
+    /// The time until which each direction of a link has no connection, although the network works.
+    closed_until: BTreeMap<(ReplicaId, ReplicaId), Micros>,
     clones_random: Random,
     backups: BTreeMap<ReplicaId, (DiskModel, Option<LogDisk>)>,
     /// Clones of data directories that run alongside their originals.
@@ -293,6 +300,7 @@ impl World {
             actors_random: Random::new(setup.seed ^ 0x6163_746f),
             streams_random: Random::new(setup.seed ^ 0x7374_7265),
             links_random: Random::new(setup.seed ^ 0x6c69_6e6b),
+            closed_until: BTreeMap::new(),
             clones_random: Random::new(setup.seed ^ 0x646f_7562),
             backups: BTreeMap::new(),
             clones: BTreeMap::new(),
@@ -558,7 +566,9 @@ impl World {
         };
         match event {
             SimEvent::Envelope(envelope) => {
-                if self.network.is_open(envelope.from, envelope.to) {
+                if self.network.is_open(envelope.from, envelope.to)
+                    && !self.is_closed(envelope.from, envelope.to)
+                {
                     self.deliver_to_clone(&envelope)?;
                     self.enqueue_input(envelope.to, ReplicaInput::Envelope(envelope));
                 }
@@ -604,6 +614,10 @@ impl World {
                 process,
             } => {
                 self.on_disconnected(replica, peer, process);
+                Ok(())
+            }
+            SimEvent::Redialed { replica, peer } => {
+                self.on_redialed(replica, peer);
                 Ok(())
             }
             SimEvent::Clone(id, moment) => self.on_clone_event(id, moment),
@@ -682,5 +696,6 @@ fn kind(event: &SimEvent) -> u64 {
         SimEvent::Clone(replica, _) => 15 << 16 | u64::from(replica.0),
         SimEvent::CheckpointTask { replica, .. } => 16 << 16 | u64::from(replica.0),
         SimEvent::Intrusion(_) => 17 << 16,
+        SimEvent::Redialed { replica, .. } => 18 << 16 | u64::from(replica.0),
     }
 }

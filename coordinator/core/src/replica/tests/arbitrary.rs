@@ -318,6 +318,7 @@ fn any_input(random: &mut Random, bench: &ReplicaFixture) -> ReplicaInput {
             kind: WriteFailure::Full,
         },
         3 if random.between(0, 2) == 0 => ReplicaInput::WritesResumed,
+        13 if random.between(0, 2) == 0 => ReplicaInput::PeerRefused(ReplicaId(3)),
         3..=12 => ReplicaInput::Request {
             session,
             principal: Principal::Insecure,

@@ -13,6 +13,7 @@ mod coordinator;
 mod deadlocks;
 mod deliveries;
 mod divergence;
+mod failover;
 mod gate;
 mod handshake;
 mod history;

@@ -11,14 +11,14 @@ fn waiting() -> Session {
     session
 }
 
-/// Returns a session whose probe of `b` (connection 2, request 4) began at 750 ms.
+/// Returns a session whose probe of `b` (connection 2, request 4) began at 225 ms.
 fn probing() -> Session {
     let mut session = waiting();
     assert_eq!(
-        run_until(&mut session, 750),
-        vec![(500, ping(3)), (750, probe(2, "http://b:1", 4))]
+        run_until(&mut session, 225),
+        vec![(150, ping(3)), (225, probe(2, "http://b:1", 4))]
     );
-    assert_eq!(session.step(at(750), opened(2)), vec![]);
+    assert_eq!(session.step(at(225), opened(2)), vec![]);
     session
 }
 
@@ -61,11 +61,11 @@ fn tried_addresses(effects: Vec<SessionEffect>) -> Vec<String> {
 fn session_moves_to_the_replica_that_accepts_a_probe() {
     let mut session = probing();
     assert_eq!(
-        session.step(at(751), redirect(2, 4, Some("c:1"))),
+        session.step(at(226), redirect(2, 4, Some("c:1"))),
         vec![disconnect(2), probe(3, "http://c:1", 5)]
     );
     assert_eq!(
-        session.step(at(752), received(3, attached(5, CLUSTER_ID, 0))),
+        session.step(at(227), received(3, attached(5, CLUSTER_ID, 0))),
         vec![
             disconnect(3),
             disconnect(1),
@@ -83,7 +83,7 @@ fn session_moves_to_the_replica_that_accepts_a_probe() {
         report: EncodedReport::NONE,
     };
     assert_eq!(
-        open_and_attach(&mut session, at(753), 4),
+        open_and_attach(&mut session, at(228), 4),
         vec![SessionEffect::Send(resent)]
     );
 }
@@ -93,26 +93,25 @@ fn session_moves_to_the_replica_that_accepts_a_probe() {
 fn probes_leave_the_stream_to_a_slow_leader_open() {
     let mut session = probing();
     assert_eq!(
-        session.step(at(751), redirect(2, 4, Some("a:1"))),
+        session.step(at(226), redirect(2, 4, Some("a:1"))),
         vec![disconnect(2)]
     );
-    assert_eq!(
-        effects_until(&mut session, 1_000),
-        vec![probe(3, "http://c:1", 5)]
-    );
-    assert_eq!(lose(&mut session, at(1_001), 3), vec![disconnect(3)]);
+    assert_eq!(effects_until(&mut session, 300), vec![probe(3, "http://c:1", 5)]);
+    assert_eq!(lose(&mut session, at(301), 3), vec![disconnect(3)]);
     assert_eq!(
         run_until(&mut session, 2_250),
         vec![
-            (1_250, probe(4, "http://b:1", 6)),
-            (2_250, disconnect(4)),
-            (2_250, probe(5, "http://c:1", 7)),
+            (450, probe(4, "http://b:1", 6)),
+            (600, probe(5, "http://c:1", 7)),
+            (1_800, disconnect(4)),
+            (1_800, disconnect(5)),
+            (1_800, probe(6, "http://b:1", 8)),
         ]
     );
     assert_eq!(
         session.step(at(2_251), committed(1)),
         vec![
-            disconnect(5),
+            disconnect(6),
             reply(7, CallerReply::Recorded(Decision::Committed))
         ]
     );
@@ -120,17 +119,51 @@ fn probes_leave_the_stream_to_a_slow_leader_open() {
     assert_eq!(session.next_timeout(), None, "an idle session sends no pings");
 }
 
+/// L12: `b` may be dead too, or another address of the silent leader.
+#[test]
+fn l12_silent_probe_does_not_delay_the_next_one() {
+    let mut session = probing();
+    assert_eq!(effects_until(&mut session, 300), vec![probe(3, "http://c:1", 5)]);
+    let effects = session.step(at(340), received(3, attached(5, CLUSTER_ID, 0)));
+    assert!(
+        effects.contains(&disconnect(2)) && effects.contains(&connect(4, "http://c:1")),
+        "{effects:?}"
+    );
+}
+
+#[test]
+fn l12_hint_names_the_silent_leader_also_if_the_addresses_have_no_scheme() {
+    let addresses = ["a:1", "b:1", "c:1"].map(String::from);
+    let mut session = Session::new(SessionConfig::new(addresses.to_vec()), INSTANCE, 42);
+    session.step(at(0), SessionInput::Tick);
+    open_and_attach(&mut session, at(0), 1);
+    session.step(at(0), SessionInput::AddressesUpdated(addresses.to_vec()));
+    submit(&mut session, at(0), 7, decide(1));
+    assert_eq!(
+        effects_until(&mut session, 225),
+        vec![ping(3), probe(2, "b:1", 4)]
+    );
+    assert_eq!(
+        session.step(at(226), redirect(2, 4, Some("a:1"))),
+        vec![disconnect(2)]
+    );
+    assert_eq!(
+        effects_until(&mut session, 450),
+        vec![probe(3, "c:1", 5), probe(4, "b:1", 6)]
+    );
+}
+
 /// T11: neither another coordinator nor a loop of hints affects the session.
 #[test]
 fn only_a_leader_of_the_same_cluster_ends_the_probing() {
     let foreign = received(2, attached(4, ClusterId([9; 16]), 0));
     for input in [foreign, committed(2)] {
-        assert_eq!(probing().step(at(751), input), vec![disconnect(2)]);
+        assert_eq!(probing().step(at(226), input), vec![disconnect(2)]);
     }
     let mut session = probing();
-    session.step(at(751), redirect(2, 4, Some("c:1")));
+    session.step(at(226), redirect(2, 4, Some("c:1")));
     assert_eq!(
-        session.step(at(752), redirect(3, 5, Some("b:1"))),
+        session.step(at(227), redirect(3, 5, Some("b:1"))),
         vec![disconnect(3)]
     );
 }
@@ -138,10 +171,10 @@ fn only_a_leader_of_the_same_cluster_ends_the_probing() {
 #[test]
 fn responses_to_pings_prevent_probes_but_not_the_response_timeout() {
     let mut session = waiting();
-    for number in 1..=5 {
-        assert_eq!(effects_until(&mut session, 500 * number), vec![ping(2 + number)]);
+    for number in 1..20 {
+        assert_eq!(effects_until(&mut session, 150 * number), vec![ping(2 + number)]);
         let response = received(1, attached(2 + number, CLUSTER_ID, 0));
-        assert_eq!(session.step(at(500 * number), response), vec![]);
+        assert_eq!(session.step(at(150 * number), response), vec![]);
     }
     assert!(effects_until(&mut session, 3_000).contains(&disconnect(1)));
 }
@@ -149,8 +182,8 @@ fn responses_to_pings_prevent_probes_but_not_the_response_timeout() {
 #[test]
 fn deposed_leader_redirects_a_ping() {
     let mut session = waiting();
-    run_until(&mut session, 500);
-    let effects = session.step(at(501), redirect(1, 3, Some("c:1")));
+    run_until(&mut session, 150);
+    let effects = session.step(at(151), redirect(1, 3, Some("c:1")));
     assert_eq!(effects.last(), Some(&connect(2, "http://c:1")));
 }
 

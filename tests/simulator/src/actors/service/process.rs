@@ -20,6 +20,7 @@ use synod_participant_core::session::{
 use synod_participant_core::{Now, Timestamp};
 use synod_proto::database::{Database, DatabaseName};
 use synod_proto::ids::{BranchId, Gtid, InstanceId, ReplicaId, ResourceId, SessionId};
+use synod_proto::limits::MAX_REPLICAS;
 use synod_proto::session::{Outcome, Rejection, SessionResponse};
 
 /// More loop iterations than this without time advancing indicate an infinite loop.
@@ -38,7 +39,7 @@ pub(super) struct SimServiceProcess {
     pub(super) state: Rc<ProcessState>,
     tasks: SimExecutor,
     stream: Option<(ConnectionId, SessionId)>,
-    probe: Option<(ConnectionId, SessionId)>,
+    probes: Vec<(ConnectionId, SessionId)>,
     is_ready: bool,
     wake_at: Option<Micros>,
     /// Invariant violations.
@@ -80,7 +81,7 @@ impl SimServiceProcess {
             )),
             tasks: SimExecutor::default(),
             stream: None,
-            probe: None,
+            probes: Vec::new(),
             is_ready: false,
             wake_at: None,
             violations: Vec::new(),
@@ -94,7 +95,7 @@ impl SimServiceProcess {
     }
 
     pub(super) fn on_response(&mut self, session: SessionId, response: SessionResponse) {
-        let mut streams = self.stream.into_iter().chain(self.probe);
+        let mut streams = self.stream.iter().chain(&self.probes).copied();
         let Some((connection, _)) = streams.find(|(_, current)| *current == session) else {
             return;
         };
@@ -113,9 +114,9 @@ impl SimServiceProcess {
     }
 
     pub(super) fn on_session_lost(&mut self, session: SessionId) {
-        let mut streams = [&mut self.stream, &mut self.probe].into_iter();
-        let lost = streams.find_map(|stream| stream.take_if(|(_, current)| *current == session));
-        if let Some((connection, _)) = lost {
+        let is_lost = |(_, current): &mut (_, SessionId)| *current == session;
+        let probe = self.probes.extract_if(.., is_lost).next();
+        if let Some((connection, _)) = probe.or_else(|| self.stream.take_if(is_lost)) {
             let reason = "the stream broke".to_string();
             self.state.input(SessionInput::Lost { connection, reason });
         }
@@ -230,17 +231,17 @@ impl SimServiceProcess {
                 request,
             } => {
                 self.state.count("replica probed");
-                let Some(replica) = replica(&address).filter(|_| self.probe.is_none()) else {
+                let Some(replica) = replica(&address).filter(|_| self.probes.len() < MAX_REPLICAS) else {
                     self.violations
-                        .push(format!("invalid or second probe: {address}"));
+                        .push(format!("an invalid probe, or too many: {address}"));
                     return;
                 };
                 let session = ctx.open_stream(replica);
                 ctx.send_request(session, request);
-                self.probe = Some((connection, session));
+                self.probes.push((connection, session));
             }
             SessionEffect::Disconnect { connection } => {
-                if let Some((_, session)) = self.probe.take_if(|(probe, _)| *probe == connection) {
+                for (_, session) in self.probes.extract_if(.., |(probe, _)| *probe == connection) {
                     ctx.close(session);
                 }
                 if self.stream.is_some_and(|(current, _)| current == connection) {
