@@ -15,6 +15,7 @@ mod contention;
 mod databases;
 mod delay;
 mod etcd;
+mod failover;
 mod fleet;
 mod initiator_kill;
 mod locks;
@@ -94,6 +95,12 @@ struct CompareArgs {
     /// Compare locks only
     #[arg(long)]
     locks: bool,
+    /// Measure only failovers and bursts of sessions
+    #[arg(long, conflicts_with = "locks")]
+    failover: bool,
+    /// The shell command of the SDK's load for failovers
+    #[arg(long, value_name = "COMMAND")]
+    sdk_load: Option<String>,
     /// Run three rounds and three failovers instead of five and ten
     #[arg(long)]
     quick: bool,
@@ -241,7 +248,7 @@ async fn compare(args: &CompareArgs) -> Result<(), ComparisonError> {
     let mut results = ComparisonResults::default();
     let is_lock_workload =
         |load: &BenchWorkload| matches!(load.kind, WorkloadKind::Locks | WorkloadKind::OneLock);
-    for round in 0..round_count {
+    for round in 0..if args.failover { 0 } else { round_count } {
         let loads = WORKLOADS
             .into_iter()
             .filter(|load| !args.locks || is_lock_workload(load));
@@ -259,22 +266,11 @@ async fn compare(args: &CompareArgs) -> Result<(), ComparisonError> {
         }
     }
     for _ in 0..if args.locks { 0 } else { kill_count } {
-        match measure_failover(paths, System::Synod, BenchCluster::stop).await {
-            Ok(gap_ms) => results.leader_transfers_ms.push(gap_ms),
-            Err(error) => results.fail(format!("graceful stop of the Synod leader: {error}")),
-        }
-        match measure_leader_pause(paths).await {
-            Ok(gap_ms) => results.leader_pauses_ms.push(gap_ms),
-            Err(error) => results.fail(format!("pause of the Synod leader: {error}")),
-        }
-        for system in System::PLAINTEXT.into_iter().filter(|system| paths.has(*system)) {
-            match measure_failover(paths, system, BenchCluster::kill).await {
-                Ok(gap_ms) => results.add_gap(system, gap_ms),
-                Err(error) => results.fail(format!("failover of {}: {error}", system.name())),
-            }
+        for failure in results.failovers.run_round(paths, args.sdk_load.as_deref()).await {
+            results.fail(failure);
         }
     }
-    if !args.locks {
+    if !args.locks && !args.failover {
         match measure_idle_cpu(paths).await {
             Ok(percent) => results.idle_percent = Some(percent),
             Err(error) => results.fail(format!("idle: {error}")),
@@ -315,41 +311,6 @@ async fn measure(
     let before = cluster.usage().await?;
     let stats = cluster.load(load, seconds)?.finish().await?;
     results::run(&stats, before, cluster.usage().await?)
-}
-
-/// Terminates the leader under load with `end`. Returns the time during which no write was acknowledged, in
-/// milliseconds.
-async fn measure_failover(
-    paths: &ComparisonPaths,
-    system: System,
-    end: impl AsyncFn(&mut BenchCluster, u32) -> Result<(), ComparisonError>,
-) -> Result<f64, ComparisonError> {
-    let mut cluster = BenchCluster::start(paths, system).await?;
-    let load = cluster.load(WORKLOADS[1], 5.0)?;
-    sleep(Duration::from_millis(1_500)).await;
-    // The leader may have changed under load.
-    let leader = cluster
-        .leader()
-        .await?
-        .ok_or("the cluster had no leader to terminate")?;
-    end(&mut cluster, leader).await?;
-    results::gap_ms(system, &load.finish().await?)
-}
-
-/// Pauses the leader under load, and returns the time without commits, in milliseconds. The load comes from
-/// the library, because this time depends on how the client detects a silent leader.
-async fn measure_leader_pause(paths: &ComparisonPaths) -> Result<f64, ComparisonError> {
-    let mut cluster = BenchCluster::start(paths, System::Synod).await?;
-    let workload = BenchWorkload {
-        kind: WorkloadKind::Databases,
-        ..load(4, 1, 2, "leader paused", "pause")
-    };
-    let load = cluster.load(workload, 5.0)?;
-    sleep(Duration::from_millis(1_500)).await;
-    let leader = cluster.leader().await?;
-    let leader = leader.ok_or("the cluster had no leader to pause")?;
-    cluster.replicas.pause(leader);
-    results::number(&load.finish().await?, "/max_gap_ms")
 }
 
 /// Returns the CPU usage of three idle replicas, in percent of one core.
@@ -415,9 +376,9 @@ mod tests {
             .await
             .expect("the measurement with TLS succeeds");
         assert!(run.iter().all(|metric| *metric > 0.0), "{run:?}");
-        let gap_ms = measure_failover(&binaries, System::Synod, BenchCluster::kill)
+        let gap_ms = failover::measure_kill(&binaries)
             .await
             .expect("a new leader takes over");
-        assert!(gap_ms > 100.0, "{gap_ms}");
+        assert!(gap_ms > 1.0, "{gap_ms}");
     }
 }

@@ -1,6 +1,7 @@
 //! Result aggregation: medians, and medians of the per-round ratios.
 
 use crate::cluster::{ResourceUsage, System};
+use crate::failover::FailoverResults;
 use crate::{BenchWorkload, ComparisonError, WORKLOADS, WorkloadKind};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -22,12 +23,7 @@ pub(crate) type RunMetrics = [f64; METRICS.len()];
 #[derive(Debug, Default)]
 pub(crate) struct ComparisonResults {
     rounds: BTreeMap<BenchWorkload, Vec<BTreeMap<System, RunMetrics>>>,
-    /// Failover times: the period without an acknowledged write after each leader kill, in milliseconds.
-    gaps_ms: BTreeMap<System, Vec<f64>>,
-    /// The period without an acknowledged write after each graceful stop of Synod's leader, in milliseconds.
-    pub(crate) leader_transfers_ms: Vec<f64>,
-    /// The period without a commit after each pause of Synod's leader, in milliseconds.
-    pub(crate) leader_pauses_ms: Vec<f64>,
+    pub(crate) failovers: FailoverResults,
     pub(crate) idle_percent: Option<f64>,
     failures: Vec<String>,
 }
@@ -57,23 +53,6 @@ pub(crate) fn run(
     ])
 }
 
-/// Extracts the failover time from a load generator's output.
-pub(crate) fn gap_ms(system: System, stats: &Value) -> Result<f64, ComparisonError> {
-    let (lost, resent) = (&stats["aborted"], &stats["resent"]);
-    let (was_leader, is_harmless) = match system.is_etcd() {
-        true => (lost != 0, true),
-        false => (resent != 0, lost == 0),
-    };
-    if !was_leader {
-        return Err("no request was in flight to the killed replica".into());
-    }
-    if !is_harmless {
-        return Err(format!("{lost} transactions were aborted").into());
-    }
-    // `--older` may name a build from before the field was renamed.
-    number(stats, "/max_gap_ms").or_else(|_| number(stats, "/gap_ms_max"))
-}
-
 /// Returns a percentile of sorted values.
 pub(crate) fn percentile(values: &[f64], percent: usize) -> f64 {
     values[values.len() * percent / 100]
@@ -84,7 +63,7 @@ pub(crate) fn percentile(values: &[f64], percent: usize) -> f64 {
 pub(crate) struct Spread {
     pub(crate) median: f64,
     min: f64,
-    max: f64,
+    pub(crate) max: f64,
 }
 
 impl Spread {
@@ -141,10 +120,6 @@ impl ComparisonResults {
             .push(round.into_iter().collect());
     }
 
-    pub(crate) fn add_gap(&mut self, system: System, gap_ms: f64) {
-        self.gaps_ms.entry(system).or_default().push(gap_ms);
-    }
-
     /// Records a failed or missing measurement. The remaining measurements still run.
     pub(crate) fn fail(&mut self, text: String) {
         eprintln!("FAILED: {text}");
@@ -170,10 +145,6 @@ impl ComparisonResults {
         let ratio =
             |round: &BTreeMap<_, RunMetrics>| Some(round.get(&system)?[metric] / round.get(&other)?[metric]);
         Spread::of(self.rounds.get(&load)?.iter().filter_map(ratio))
-    }
-
-    fn gap(&self, system: System) -> Option<Spread> {
-        Spread::of(self.gaps_ms.get(&system)?.iter().copied())
     }
 
     /// Returns the table of these systems' metrics, and of the ratios of these pairs.
@@ -206,18 +177,7 @@ impl ComparisonResults {
     pub(crate) fn text(&self) -> String {
         let pairs = [System::Etcd, System::Older].map(|other| [System::Synod, other]);
         let mut text = self.table(&System::PLAINTEXT, &pairs);
-        text += "\n| leader killed under load | failover time in ms |\n|---|--:|\n";
-        for system in System::PLAINTEXT {
-            if let Some(gap) = self.gap(system) {
-                text += &format!("| {} | {gap} |\n", system.name());
-            }
-        }
-        if let Some(gap) = Spread::of(self.leader_transfers_ms.iter().copied()) {
-            text += &format!("| Synod, stopped with SIGTERM | {gap} |\n");
-        }
-        if let Some(gap) = Spread::of(self.leader_pauses_ms.iter().copied()) {
-            text += &format!("| Synod, paused with SIGSTOP | {gap} |\n");
-        }
+        text += &self.failovers.text();
         if let Some(percent) = self.idle_percent {
             text += &format!("\nThree idle Synod replicas use {percent:.1}% of a core.\n");
         }
@@ -246,18 +206,7 @@ impl ComparisonResults {
                 );
             }
         }
-        if let Some(gap) = self.gap(System::Synod) {
-            json.insert("failover_ms_median".to_owned(), json!(gap.median));
-            json.insert("failover_ms_worst".to_owned(), json!(gap.max));
-        }
-        if let Some(gap) = Spread::of(self.leader_transfers_ms.iter().copied()) {
-            json.insert("handover_ms_median".to_owned(), json!(gap.median));
-            json.insert("handover_ms_worst".to_owned(), json!(gap.max));
-        }
-        if let Some(gap) = Spread::of(self.leader_pauses_ms.iter().copied()) {
-            json.insert("leader_pause_ms_median".to_owned(), json!(gap.median));
-            json.insert("leader_pause_ms_worst".to_owned(), json!(gap.max));
-        }
+        self.failovers.add_to(&mut json);
         json.insert("idle_cpu_percent".to_owned(), json!(self.idle_percent));
         json.into()
     }
