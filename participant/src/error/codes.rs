@@ -25,6 +25,8 @@ pub(crate) fn transient_cause(code: &str) -> Option<TransientCause> {
         | "57P05" => TransientCause::Interruption,
         // The conflicts, deadlocks and timeouts of MySQL and MariaDB. 1412 is a snapshot that is older than a table's definition.
         "1213" | "1205" | "1020" | "1412" | "1969" | "3024" | "3572" | "4031" => TransientCause::Interruption,
+        // MySQL's deadlock of named locks, for which MariaDB has the ordinary number.
+        "3058" => TransientCause::Interruption,
         // A shutdown, a killed statement or connection, and MySQL's offline mode.
         "1053" | "1317" | "1927" | "3032" => TransientCause::Interruption,
         // The server has rolled back an XA transaction, or the work has ended its own and then written.

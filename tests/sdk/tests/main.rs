@@ -10,6 +10,7 @@ mod durability;
 mod fleet;
 mod history;
 mod limits;
+mod lock_timeout;
 mod logins;
 mod operation;
 mod ordinary_programs;

@@ -53,7 +53,19 @@ impl Flavor {
         }
     }
 
-    /// Returns the assignment that undoes [`set_idle_timeout_sql`](Self::set_idle_timeout_sql).
+    /// Returns the variables that [`set_idle_timeout_sql`](Self::set_idle_timeout_sql) assigns.
+    pub(super) fn idle_timeouts(self) -> &'static [&'static str] {
+        match self {
+            Self::MySql => &["wait_timeout"],
+            Self::MariaDb => &[
+                "idle_transaction_timeout",
+                "idle_write_transaction_timeout",
+                "idle_readonly_transaction_timeout",
+            ],
+        }
+    }
+
+    /// Returns the assignment that undoes [`set_idle_timeout_sql`](Self::set_idle_timeout_sql) on a connection of the library.
     pub(super) fn clear_idle_timeout_sql(self) -> &'static str {
         match self {
             Self::MySql => "wait_timeout = DEFAULT",

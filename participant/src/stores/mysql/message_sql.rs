@@ -5,21 +5,27 @@
 
 use std::fmt::Write as _;
 
+use super::transaction_sql::set_lock_timeouts;
 use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::{Failure, MAX_READ_BYTES, Partitions, Queue, ReadRequest, RowId};
 use crate::stores::sql::{
-    BoundUse, MESSAGE_COLUMNS, MessageSql, ServerBound, SqlValue, Statement, duration_value, in_queue,
-    statement,
+    BoundUse, DEFAULT_LOCK_TIMEOUT, MESSAGE_COLUMNS, MessageSql, ServerBound, SqlValue, Statement,
+    duration_value, in_queue, statement,
 };
-
-/// Configures a connection for these statements. MariaDB would turn a long list into a subquery.
-pub(super) const SESSION_SETTINGS: &str = "SET SESSION innodb_lock_wait_timeout = 5, sql_mode = 'STRICT_ALL_TABLES', sql_safe_updates = 0 \
-     /*M!, in_predicate_conversion_threshold = 0, max_statement_time = 120 */;";
 
 /// Maximum number of variables that one statement sets.
 const MAX_SET_VARIABLES: usize = 1024;
 
 pub(super) struct MySqlMessageSql;
+
+/// Returns the statement that configures a connection for these statements. MariaDB would turn a long list into a subquery.
+pub(super) fn session_settings() -> String {
+    format!(
+        "SET SESSION {}, sql_mode = 'STRICT_ALL_TABLES', sql_safe_updates = 0 \
+         /*M!, in_predicate_conversion_threshold = 0, max_statement_time = 120 */;",
+        set_lock_timeouts(DEFAULT_LOCK_TIMEOUT.as_secs())
+    )
+}
 
 impl MessageSql for MySqlMessageSql {
     fn now(&self) -> Statement {

@@ -207,7 +207,7 @@ impl MySqlOptions {
             connections.remove_step_quota();
             limits.messaging
         });
-        let messaging_connections = new_pool(message_sql::SESSION_SETTINGS, 0, messaging_count);
+        let messaging_connections = new_pool(&message_sql::session_settings(), 0, messaging_count);
         let migrations = self.migrations();
         let (usage, (report, tables, identity)) = match self.mode {
             OpenMode::Service => (

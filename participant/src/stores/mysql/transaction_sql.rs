@@ -37,6 +37,10 @@ const FORBID_OTHER_WRITES: &str = "SET SESSION TRANSACTION READ ONLY; START TRAN
 /// Undoes [`NO_AUTOCOMMIT`] and [`FORBID_OTHER_WRITES`].
 const ALLOW_OTHER_WRITES: &str = "SET autocommit = 1; SET SESSION TRANSACTION READ WRITE";
 
+/// The session variables that limit a wait for a lock: InnoDB's row locks, and metadata and table locks. None applies to
+/// `GET_LOCK`, which takes its timeout as an argument.
+const LOCK_TIMEOUTS: [&str; 2] = ["innodb_lock_wait_timeout", "lock_wait_timeout"];
+
 /// The session variables that change what a statement does, by the type of their value. The server has no statement that
 /// resets them all.
 const TEXT_VARIABLES: [&str; 7] = [
@@ -149,20 +153,27 @@ impl TransactionSql {
                 let assignments = [
                     require(&self.session_checks(enlistment, branch.is_some())),
                     format!("@synod.id = {}", enlistment.tag),
-                    "@synod.lock_timeout = @@innodb_lock_wait_timeout".to_owned(),
-                    "@synod.autocommit = @@autocommit".to_owned(),
+                    self.assign_changed_variables(|name| format!("@synod.{name} = @@{name}")),
                     format!("@synod.server = {}", enlistment.fingerprint[1]),
                 ];
                 // This follows the deadline, which releases all earlier locks.
                 let isolation = branch.map_or_else(String::new, |_| self.publish_isolation(enlistment.tag));
                 // If one of the checks fails, nothing is assigned.
                 vec![format!(
-                    "SET {}, innodb_lock_wait_timeout = {}, {NO_AUTOCOMMIT}, {deadline}{isolation}",
+                    "SET {}, {}, {NO_AUTOCOMMIT}, {deadline}{isolation}",
                     assignments.join(", "),
-                    self.lock_timeout_within(left_ms)
+                    self.limit_lock_waits(left_ms)
                 )]
             }
         }
+    }
+
+    /// Returns one assignment for each variable that [`set_up_session`](Self::set_up_session) changes. An application's
+    /// connection gets its own values back afterwards.
+    fn assign_changed_variables(&self, assignment: fn(&str) -> String) -> String {
+        let others = ["autocommit", "net_write_timeout"];
+        let names = [&LOCK_TIMEOUTS, &others, self.flavor.idle_timeouts()].concat();
+        Vec::from_iter(names.into_iter().map(assignment)).join(", ")
     }
 
     /// Returns a further assignment, which takes the [`snapshot_lock`] if the session's level is above `READ COMMITTED`.
@@ -196,17 +207,16 @@ impl TransactionSql {
     /// Sets the default database, the lock timeouts and the constraint checks on a connection of the library, where earlier
     /// work may have changed them. Further assignments may follow.
     pub(super) fn reset_settings(&self, left_ms: u64) -> String {
-        let lock_timeout = self.lock_timeout_within(left_ms);
         // On MySQL, assigning `DEFAULT` would turn a check off.
         format!(
-            "USE {}; SET SESSION innodb_lock_wait_timeout = {lock_timeout}, lock_wait_timeout = {lock_timeout}, \
-             foreign_key_checks = @@GLOBAL.foreign_key_checks, unique_checks = 1",
-            self.tables.quoted_schema()
+            "USE {}; SET SESSION {}, foreign_key_checks = @@GLOBAL.foreign_key_checks, unique_checks = 1",
+            self.tables.quoted_schema(),
+            self.limit_lock_waits(left_ms)
         )
     }
 
-    fn lock_timeout_within(&self, left_ms: u64) -> u64 {
-        self.lock_timeout.min(left_ms.div_ceil(1000))
+    fn limit_lock_waits(&self, left_ms: u64) -> String {
+        set_lock_timeouts(self.lock_timeout.min(left_ms.div_ceil(1000)))
     }
 
     /// Fails if the work's savepoint is gone, or if the server may have undone some of its writes.
@@ -295,12 +305,16 @@ impl TransactionSql {
         match owner {
             Library(_) => termination::withdraw_sql(self.flavor),
             Application(_) => format!(
-                "SET SESSION innodb_lock_wait_timeout = @synod.lock_timeout, autocommit = @synod.autocommit, {}, \
-                 net_write_timeout = DEFAULT, @synod.id = NULL, @synod.gtid = _binary '', @synod.unused = RELEASE_ALL_LOCKS()",
-                self.flavor.clear_idle_timeout_sql()
+                "SET SESSION {}, @synod.id = NULL, @synod.gtid = _binary '', @synod.unused = RELEASE_ALL_LOCKS()",
+                self.assign_changed_variables(|name| format!("{name} = @synod.{name}"))
             ),
         }
     }
+}
+
+/// Returns the assignments that limit each wait for a lock to this many seconds.
+pub(super) fn set_lock_timeouts(seconds: u64) -> String {
+    LOCK_TIMEOUTS.map(|name| format!("{name} = {seconds}")).join(", ")
 }
 
 /// Returns the name of the lock that an application's branch holds if its first read takes a snapshot for all later ones.
