@@ -24,6 +24,7 @@ mod purchases;
 mod results;
 mod sdk;
 mod sdk_setup;
+mod seata;
 mod shop;
 mod soak;
 mod tls;

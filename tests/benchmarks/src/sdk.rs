@@ -11,9 +11,9 @@
 use crate::ComparisonError;
 use crate::cluster::{ComparisonPaths, cpu_of, cpu_with_children, memory_of};
 use crate::delay::delayed_url;
-use crate::purchases::engine::Engine;
 use crate::results::Spread;
-use crate::sdk_setup::{Build, ServerKind, spawn_script};
+use crate::sdk_setup::{Build, ServerKind, create_tables, spawn_script};
+use crate::seata::{self, SeataArgs};
 use crate::shop::CUSTOMER_COUNT;
 use serde_json::{Map, Value};
 use std::time::Duration;
@@ -70,6 +70,8 @@ pub(crate) struct SdkArgs {
     /// The shell command of the consumer
     #[arg(long, value_name = "COMMAND")]
     consumer: Option<String>,
+    #[command(flatten)]
+    seata: SeataArgs,
     /// The database servers
     #[arg(
         long = "server",
@@ -140,6 +142,9 @@ pub(crate) async fn compare(args: &SdkArgs) -> Result<(), ComparisonError> {
         if kind == ServerKind::Postgres || !args.loads.is_empty() {
             measure(args, kind, &current, older.as_ref(), &mut summary).await?;
         }
+    }
+    if args.servers.contains(&ServerKind::Postgres) {
+        seata::compare(&args.seata, &current, &args.paths.data, args.rounds, &mut summary).await?;
     }
     if args.json {
         println!("{}", Value::from(summary));
@@ -314,13 +319,6 @@ impl Deployment {
     fn spawn(&self, name: &str, command: &str) -> ChildProcess {
         spawn_script(name, command, self.variables.clone())
     }
-}
-
-/// Creates the tables of the first or second server, and returns its process id.
-async fn create_tables<E: Engine>(url: &str, index: usize) -> Result<u32, ComparisonError> {
-    let mut connection = E::connect(url).await?;
-    E::run(&mut connection, E::tables()[index].clone()).await?;
-    E::process_id(&mut connection).await
 }
 
 impl Workload {

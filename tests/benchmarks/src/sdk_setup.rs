@@ -8,6 +8,7 @@ use std::path::Path;
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
+use synod_processes::cluster::REPLICAS;
 use synod_processes::process::ChildProcess;
 use tokio::process::Command;
 
@@ -77,6 +78,11 @@ impl<'a> Build<'a> {
         Ok((current, older))
     }
 
+    /// Returns the process ids of the cluster's replicas.
+    pub(crate) fn replica_ids(&self) -> Vec<u32> {
+        REPLICAS.map(|id| self.cluster.replicas.process_id(id)).into()
+    }
+
     /// Starts an agent of the named service, and waits until it listens. `variables` configures its databases.
     pub(crate) async fn start_agent(
         &self,
@@ -116,6 +122,13 @@ impl<'a> Build<'a> {
         agent.line("listening").await;
         agent
     }
+}
+
+/// Creates the tables of the first or second server, and returns its process id.
+pub(crate) async fn create_tables<E: Engine>(url: &str, index: usize) -> Result<u32, ComparisonError> {
+    let mut connection = E::connect(url).await?;
+    E::run(&mut connection, E::tables()[index].clone()).await?;
+    E::process_id(&mut connection).await
 }
 
 /// Starts a shell command, whose process is killed when the result is dropped.
