@@ -8,7 +8,7 @@ use crate::stores::sql::{
 };
 
 /// A routine's body is quoted with `$body$`. To replace one, a migration repeats its parameters exactly.
-pub(super) const MIGRATIONS: [&str; 7] = [
+pub(super) const MIGRATIONS: [&str; 8] = [
     include_str!("migrations/0001_initial.sql"),
     include_str!("migrations/0002_finish_work.sql"),
     include_str!("migrations/0003_leases.sql"),
@@ -16,6 +16,7 @@ pub(super) const MIGRATIONS: [&str; 7] = [
     include_str!("migrations/0005_held_messages.sql"),
     include_str!("migrations/0006_acceptances.sql"),
     include_str!("migrations/0007_inbox_transactions.sql"),
+    include_str!("migrations/0008_branch_routines.sql"),
 ];
 
 /// Several processes may start concurrently. One runs a migration while the others wait. Its lock waits end before the

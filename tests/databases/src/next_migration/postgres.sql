@@ -14,5 +14,5 @@ CREATE OR REPLACE FUNCTION <schema>.publish(
 $body$;
 
 ALTER TABLE synod_schema
-    ADD COLUMN checksum_8 VARCHAR(64) NOT NULL DEFAULT '<checksum>',
-    ADD COLUMN oldest_compatible_8 BIGINT NOT NULL DEFAULT 1;
+    ADD COLUMN checksum_9 VARCHAR(64) NOT NULL DEFAULT '<checksum>',
+    ADD COLUMN oldest_compatible_9 BIGINT NOT NULL DEFAULT 1;

@@ -179,6 +179,38 @@ async fn j9_second_postgres_migration_keeps_the_grants_and_waits_for_no_branch()
 }
 
 #[tokio::test]
+async fn j9_eighth_postgres_migration_keeps_the_grants_and_the_previous_agents_branches() {
+    let admin = crate::postgres::SERVER
+        .create_database("seventh_version")
+        .unwrap();
+    let url = format!("postgres://seventh@{}", admin.rsplit_once('@').unwrap().1);
+    let script = PostgresOptions::default().ddl(Some("seventh"));
+    let (earlier_migrations, rest) = script.split_once("-- Migration 8").unwrap();
+    let grants = &rest[rest.find("GRANT USAGE ON SCHEMA").unwrap()..];
+    let setup = "CREATE USER seventh; ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON ROUTINES FROM PUBLIC;";
+    sql(&admin, &format!("{setup} {earlier_migrations} {grants}")).await;
+    let previous_branch = |number: u32| {
+        format!(
+            "BEGIN; SET LOCAL application_name = 'synod:1000ms 7'; SELECT 1 WHERE NOT synod.synod_finish_work(7, \
+             hashtextextended('seventh_version/seventh/seventh', 0), decode(repeat('77', 16), 'hex'), {number}, 1); \
+             PREPARE TRANSACTION 'seventh_version_{number}'"
+        )
+    };
+    sql(&url, &previous_branch(1)).await;
+
+    assert_rejected(&url, Current, "migration 8 failed").await;
+    open(&admin, Current).await.unwrap();
+    open(&url, Current).await.unwrap();
+
+    sql(&url, &previous_branch(2)).await;
+    for number in [1, 2] {
+        sql(&url, &format!("COMMIT PREPARED 'seventh_version_{number}'")).await;
+    }
+    let markers = "SELECT call_number FROM synod_branch ORDER BY call_number";
+    assert_eq!(sql(&url, markers).await, ["1", "2"]);
+}
+
+#[tokio::test]
 async fn j9_interrupted_first_migration_is_completed_on_mysql() {
     let url = crate::mysql::SERVER.create_database("interrupted_setup").unwrap();
     let script = MySqlOptions::default().ddl(None);

@@ -30,5 +30,5 @@ const BEFORE_FIRST_RELEASE: &str = "DROP TABLE synod_schema, synod_branch_horizo
 
 /// Returns the version of the tables that [`Release::Next`] creates.
 fn next_version(url: &str) -> u32 {
-    if url.starts_with("postgres:") { 8 } else { 6 }
+    if url.starts_with("postgres:") { 9 } else { 6 }
 }
