@@ -1,6 +1,6 @@
 //! The proof that an application's `end` script has run to its end (T24).
 
-use crate::random::random_u64;
+use crate::random::random_u64s;
 use crate::stores::sql::scripts::ScriptStore;
 
 /// Two random numbers, whose sum the server returns after the `end` script. Each set of scripts has its own.
@@ -20,7 +20,7 @@ pub(super) enum Receipt {
 impl ReceiptTerms {
     pub(super) fn draw() -> Self {
         // With 15 digits, the sum is exact in any driver's number type.
-        Self([random_u64() >> 16, random_u64() >> 16])
+        Self(random_u64s().map(|number| number >> 16))
     }
 
     pub(super) fn query(self, store: &dyn ScriptStore) -> String {

@@ -123,7 +123,8 @@ pub(super) async fn initiate(
         txn.label(key, value);
     }
     let handle = TransactionHandle::clone(&txn);
-    let running = run_initiator(service, client, txn, begin.headers, None);
+    // Boxed, because each wrapper would copy its several kilobytes.
+    let running = Box::pin(run_initiator(service, client, txn, begin.headers, None));
     let ending = running.instrument(span).await?;
     send_end(client, &handle, ending.into_reply(), None).await
 }
@@ -230,7 +231,9 @@ pub(super) async fn join(
         Ok(failure) => failure.as_ref().map(|failure| failure.message.clone()),
         Err(ConnectionClosed) => Some(DISCONNECTED.to_owned()),
     };
-    let (served, headers) = accepted.serve_to_completion(working.map(Ok), cause).await;
+    // Boxed, because each wrapper would copy its several kilobytes.
+    let working = Box::pin(working).map(Ok);
+    let (served, headers) = accepted.serve_to_completion(working, cause).await;
     let needs_ticket = work.needs_ticket;
     let (branches, _) = work.close();
     let reply = match served {

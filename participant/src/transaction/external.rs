@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::deadlock::ExternalPoolWait;
 use super::scope::Expiry;
 use super::{Attached, Error, IdleBranch, TransactionHandle};
-use crate::random::random_u64;
+use crate::random::{random_u64, random_u64s};
 use crate::resource::{BranchContext, LockHolder, ResourceManager};
 use crate::session::WorkGuard;
 
@@ -22,8 +22,11 @@ impl TransactionHandle {
         database: &Attached<R>,
     ) -> Option<(BranchContext, WorkGuard)> {
         let (scope, resource) = (self.scope(), database.id());
-        let (call, execution) = (CallId(random_u64()), ExecutionId(random_u64()));
-        let id = scope.state().core.offer(resource, call, execution)?;
+        let [call, execution] = random_u64s();
+        let id = scope
+            .state()
+            .core
+            .offer(resource, CallId(call), ExecutionId(execution))?;
         let context = scope.admit(id, resource, database.participant()).ok()?;
 
         let mut state = scope.state();
