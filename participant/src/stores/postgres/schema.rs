@@ -16,7 +16,7 @@ pub(super) const MIGRATIONS: [&str; 8] = [
     include_str!("migrations/0005_held_messages.sql"),
     include_str!("migrations/0006_acceptances.sql"),
     include_str!("migrations/0007_inbox_transactions.sql"),
-    include_str!("migrations/0008_branch_routines.sql"),
+    include_str!("migrations/0008_flat_finish_work.sql"),
 ];
 
 /// Several processes may start concurrently. One runs a migration while the others wait. Its lock waits end before the

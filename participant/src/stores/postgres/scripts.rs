@@ -1,7 +1,7 @@
 //! The [agent's scripts](crate::stores::sql::scripts) on PostgreSQL. Nothing outlives the transaction, so they
 //! also work behind a pooler in transaction mode.
 
-use synod_proto::ids::{BranchId, Gtid};
+use synod_proto::ids::BranchId;
 
 use super::messages::DIALECT;
 use super::standbys::HAS_STANDBYS;
@@ -73,8 +73,9 @@ impl TransactionSql {
     ) -> Scripts {
         let application = ConnectionOwner::Application(enlistment);
         let end_work = self.end_work(application, false, Some(branch));
+        let begin = self.begin(application, enlistment.left_ms, Some(branch.gtid));
         Scripts {
-            begin: vec![unterminated(&self.begin_work(enlistment, Some(branch.gtid)))],
+            begin: vec![unterminated(&begin)],
             end: vec![
                 unterminated(&end_work),
                 unterminated(&self.prepare(application, name)),
@@ -116,7 +117,7 @@ impl TransactionSql {
                      WHERE current_setting('transaction_isolation') <> 'read committed' ON CONFLICT DO NOTHING; \
                      SELECT current_setting('synod: this message or step needs no handler any more') WHERE NOT ({condition})"
                 ));
-                let begin = self.begin_work(enlistment, None);
+                let begin = self.begin(application, enlistment.left_ms, None);
                 (format!("{begin} {lock}"), self.tables.sql(&format!("{update};")))
             }
         };
@@ -131,29 +132,8 @@ impl TransactionSql {
         }
     }
 
-    /// Does the work of [`begin`](Self::begin) in a function, which saves the server from parsing and planning it.
-    ///
-    /// The session's role may have no access to Synod's schema, so the call has the role of the `end` script. The function
-    /// then returns to the session's.
-    fn begin_work(&self, enlistment: Enlistment, gtid: Option<Gtid>) -> String {
-        let role = self
-            .role
-            .as_deref()
-            .map_or_else(|| "NULL".to_owned(), text_literal);
-        // In a session that has outlived its login, `session_user` fails with an error that the agent recognizes.
-        format!(
-            "SET TRANSACTION READ WRITE; \
-             SELECT 1 WHERE concat(session_user, set_config('synod.session_role', current_setting('role'), true), \
-             set_config('role', {role}, true)) IS NULL; \
-             SELECT 1 WHERE NOT {}.synod_begin_work({}); {}",
-            self.tables.quoted_schema(),
-            self.begin_arguments(enlistment, gtid),
-            forbid_commit(ConnectionOwner::Application(enlistment))
-        )
-    }
-
-    /// Returns the arguments that `synod_begin_work` and `synod_begin_handler` share: the server, the tag and the settings.
-    fn begin_arguments(&self, enlistment: Enlistment, gtid: Option<Gtid>) -> String {
+    /// Does the work of [`begin`](Self::begin) and inserts the deduplication rows, in a function whose plans are cached.
+    fn begin_messages(&self, enlistment: Enlistment, inbox: &str, deliveries: &[Delivery]) -> String {
         let Enlistment {
             tag,
             fingerprint: [_, server],
@@ -163,18 +143,15 @@ impl TransactionSql {
             "lock_timeout".to_owned(),
             left_ms.min(self.lock_timeout_ms).to_string(),
             "application_name".to_owned(),
-            termination::published_name(left_ms, gtid, &format!("{tag:x}")),
+            termination::published_name(left_ms, None, &format!("{tag:x}")),
         ];
         settings.extend(self.deadline_settings.assignments(termination_delay_ms(left_ms)));
-        format!("{server}, {tag}, {}", text_array(settings))
-    }
-
-    /// Like [`begin_work`](Self::begin_work), with a function that also inserts the deduplication rows.
-    fn begin_messages(&self, enlistment: Enlistment, inbox: &str, deliveries: &[Delivery]) -> String {
         let rows = in_lock_order(deliveries);
         let oldest = oldest_time(deliveries).map(|time| time_value(Some(time)).to_string());
         let arguments = [
-            self.begin_arguments(enlistment, None),
+            server.to_string(),
+            tag.to_string(),
+            text_array(settings),
             text_literal(inbox),
             text_literal(&deliveries[0].topic),
             text_array(rows.iter().map(|row| &row.source)),

@@ -90,7 +90,7 @@ impl TransactionSql {
             // The driver has sent `BEGIN`. A session's setting would not work behind a pooler in transaction mode, so
             // the SDK forbids other writes, for example by making the driver's transactions read-only.
             //
-            // This is for a read-only route, which needs no access to Synod's routines. Other scopes call a function.
+            // This calls no routine of Synod's, because the session may have a role without access to them.
             Application(enlistment) => {
                 let [_, server] = enlistment.fingerprint;
                 let mut setup = vec![
