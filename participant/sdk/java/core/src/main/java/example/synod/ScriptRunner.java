@@ -86,7 +86,9 @@ final class ScriptRunner {
         // This remains set after any kind of exception.
         hasFailed = true;
         String lastValue = null;
-        for (String sql : joinsStatements ? List.of(join(statements)) : statements) lastValue = execute(sql);
+        for (String sql : joinsStatements ? List.of(join(statements)) : statements) {
+            lastValue = isPostgres ? PgjdbcQueryMode.runSimply(connection, () -> execute(sql)) : execute(sql);
+        }
         hasFailed = false;
         return lastValue;
     }

@@ -9,6 +9,13 @@ import java.util.concurrent.TimeUnit;
 final class Timers {
     private static final ScheduledThreadPoolExecutor EXECUTOR = newDaemonExecutor("synod-timer");
 
+    static {
+        // The executor wakes its thread whenever a new task is the first that is due. With this one ahead of them, the
+        // timeouts of requests to the agent never are.
+        long periodMs = Channel.TIMEOUT_MS / 2;
+        EXECUTOR.scheduleWithFixedDelay(() -> {}, periodMs, periodMs, TimeUnit.MILLISECONDS);
+    }
+
     private Timers() {}
 
     /** Returns an executor with one thread, which does not keep the process from exiting. */
