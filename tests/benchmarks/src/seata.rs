@@ -27,7 +27,7 @@ const SEATA_ADDRESS: &str = "127.0.0.1:8091";
 const ROUND_MS: u32 = 1000;
 
 /// The JIT compiler needs this many rounds for the programs, and for Seata's server.
-const WARM_UP_ROUND_COUNT: u8 = 35;
+const WARM_UP_ROUND_COUNT: u8 = 25;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SeataArgs {
