@@ -20,6 +20,11 @@ const (
 	maxReportedHolders = 64
 	// How many more grants than waiters are remembered, so that the wait of a burst can be estimated.
 	spareGrantTimes = 1024
+	// A queue is standing once it has admitted this many scopes without becoming empty.
+	maxBurstSize = 200
+	// The fraction of its time limit for which a transaction may have to wait, during a burst and in a standing queue.
+	burstWaitDivisor    = 4
+	standingWaitDivisor = 10
 )
 
 // slotQueue grants slots, each of which is the right to one of a pool's connections. Its methods take the pool's current
@@ -159,8 +164,17 @@ func (q *slotQueue) isOverloadedFor(waiter *slotRequest, limit int, now time.Tim
 	aheadCount := q.countAhead(waiter, limit, now)
 	slotCount := limit - 1
 	expectedWait := now.Sub(q.progress[max(len(q.progress)-1-aheadCount, 0)])
-	tolerableWait := min(waiter.scope.lockTimeout, waiter.scope.deadline.Sub(now)) / 4
-	return aheadCount >= slotCount && expectedWait > tolerableWait
+	timeLimit := min(waiter.scope.lockTimeout, waiter.scope.deadline.Sub(now))
+	return aheadCount >= slotCount && expectedWait > q.tolerableWait(timeLimit, now)
+}
+
+// tolerableWait is shorter once the queue is too large or too old for a burst, as in CoDel.
+func (q *slotQueue) tolerableWait(timeLimit time.Duration, now time.Time) time.Duration {
+	admittedCount := len(q.progress) - 1 + len(q.waiters)
+	if isStanding := admittedCount >= maxBurstSize || now.Sub(q.progress[0]) > timeLimit; isStanding {
+		return timeLimit / standingWaitDivisor
+	}
+	return timeLimit / burstWaitDivisor
 }
 
 func (q *slotQueue) countAhead(waiter *slotRequest, limit int, now time.Time) int {

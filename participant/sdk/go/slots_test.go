@@ -60,8 +60,27 @@ func TestOnlyTransactionsThatWouldWaitTooLongAreRejected(t *testing.T) {
 	expect("a holder's child", child, 1001, true)
 	queue.release(earlier[0], 2, time.UnixMilli(5000))
 	queue.release(earlier[1], 2, time.UnixMilli(5100))
-	expect("after recent grants", transactionAt(9), 6000, true)
-	expect("after slow grants", transactionAt(9), 6001, false)
+	expect("a tenth of the lock timeout in an old queue", transactionAt(9), 5400, true)
+	expect("more than a tenth", transactionAt(9), 5401, false)
+}
+
+func TestQueueIsStandingFromIts200thScopeUntilItIsEmpty(t *testing.T) {
+	var queue slotQueue
+	for _, startMS := range []int64{0, 2000} {
+		var admitted []*slotRequest
+		for number := range int64(240) {
+			nowMS := startMS + 4*number
+			if request := queue.enqueue(transactionAt(nowMS), 2, time.UnixMilli(nowMS)); request != nil {
+				admitted = append(admitted, request)
+			}
+		}
+		if waiterCount := len(admitted) - 1; waiterCount != 200 {
+			t.Errorf("the queue has admitted %d waiters", waiterCount)
+		}
+		for _, request := range admitted {
+			queue.withdraw(request, 2, time.UnixMilli(startMS+1000))
+		}
+	}
 }
 
 func TestOnlyTheYoungestTransactionsAreReportedAsHolders(t *testing.T) {

@@ -1,8 +1,13 @@
 //! The queue of a connection pool. A *slot* is the right to use one connection.
 //!
 //! The oldest transaction gets the next slot. A callee, whose transaction may already hold locks and connections, therefore
-//! goes before new work. A transaction that would wait too long is refused at once, which keeps the queue short under
-//! overload. The SDKs implement the same rules, which `participant/sdk/protocol.md` specifies.
+//! goes before new work. A transaction that would wait too long is refused at once.
+//!
+//! What is too long depends on the queue, as in CoDel (Nichols and Jacobson, *Controlling Queue Delay*, 2012). A burst makes
+//! a queue that soon empties, so its transactions may wait. Under overload the queue never empties. Such a *standing* queue
+//! delays every transaction without adding a commit, so it admits only those whose wait is short.
+//!
+//! The SDKs implement the same rules, which `participant/sdk/protocol.md` specifies.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use core::time::Duration;
@@ -17,7 +22,14 @@ pub const RESERVATION_TIME: Duration = Duration::from_secs(5);
 
 /// A transaction is refused if it would wait for more than this fraction of its time limit. The estimate lags behind a
 /// growing queue, and the transaction still needs time for its work.
-const TIME_LIMIT_DIVISOR: u32 = 4;
+const BURST_WAIT_DIVISOR: u32 = 4;
+
+/// The same for a standing queue.
+const STANDING_WAIT_DIVISOR: u32 = 10;
+
+/// A queue is standing once it has admitted this many requests without becoming empty. Time alone could not tell an overload
+/// from a burst that arrives slowly, until the queue held seconds of work.
+const MAX_BURST_SIZE: usize = 200;
 
 /// Number of grants that are remembered beyond one per waiter, so that the estimate survives a burst.
 const SPARE_GRANT_TIMES: usize = 1024;
@@ -102,7 +114,11 @@ impl<T> SlotQueue<T> {
             return false;
         }
         let since = self.grant_times[self.grant_times.len().saturating_sub(ahead_count + 1)];
-        now.duration_since(since) > time_limit / TIME_LIMIT_DIVISOR
+        let tolerable_wait = match self.is_standing(now, time_limit) {
+            true => time_limit / STANDING_WAIT_DIVISOR,
+            false => time_limit / BURST_WAIT_DIVISOR,
+        };
+        now.duration_since(since) > tolerable_wait
     }
 
     /// Grants a slot if it [can](Self::can_grant), and otherwise queues the request.
@@ -176,6 +192,12 @@ impl<T> SlotQueue<T> {
 
     pub fn holders(&self) -> impl Iterator<Item = (SlotTicket, &T)> {
         self.holders.iter().map(|(ticket, value)| (*ticket, value))
+    }
+
+    /// Returns whether the queue, which must have waiters, is too large or too old for a burst.
+    fn is_standing(&self, now: Timestamp, time_limit: Duration) -> bool {
+        let admitted_count = self.grant_times.len() - 1 + self.waiters.len();
+        admitted_count >= MAX_BURST_SIZE || now.duration_since(self.grant_times[0]) > time_limit
     }
 
     fn admits_initiator(&self, now: Timestamp) -> bool {

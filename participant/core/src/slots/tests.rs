@@ -56,8 +56,8 @@ fn three_times_the_capacity_keeps_the_pool_busy_and_the_wait_short() {
             waits_ms.push(now_ms - release(&mut queue, now_ms).expect("a waiter takes every free slot"));
         }
     }
-    assert!(waits_ms.iter().all(|&wait_ms| wait_ms < 2_600));
-    assert!(waits_ms[5_000..].iter().all(|&wait_ms| wait_ms < 1_300));
+    assert!(waits_ms.iter().all(|&wait_ms| wait_ms < 1_100));
+    assert!(waits_ms[1_000..].iter().all(|&wait_ms| wait_ms < 550));
 
     let callee_of_an_old_transaction = ticket(&mut queue, 29_000);
     assert!(!queue.is_overloaded(at(30_000), callee_of_an_old_transaction, TIME_LIMIT));
@@ -76,15 +76,49 @@ fn neither_a_burst_nor_a_short_queue_behind_slow_holders_is_refused() {
 }
 
 #[test]
+fn queue_is_standing_from_its_200th_request_until_it_is_empty() {
+    let mut queue = SlotQueue::new(1);
+    let count_admitted = |queue: &mut SlotQueue<u64>, start_ms| {
+        request(queue, start_ms, start_ms);
+        let arrivals_ms = (1..=240).map(|number| start_ms + 5 * number);
+        let admitted = arrivals_ms.filter(|&now_ms| {
+            let new = ticket(queue, now_ms);
+            let is_admitted = !queue.is_overloaded(at(now_ms), new, TIME_LIMIT);
+            if is_admitted {
+                queue.request(at(now_ms), new, now_ms);
+            }
+            is_admitted
+        });
+        admitted.count()
+    };
+    assert_eq!(count_admitted(&mut queue, 0), 200);
+    while release(&mut queue, 2_000).is_some() {}
+    assert_eq!(count_admitted(&mut queue, 2_000), 200);
+}
+
+#[test]
 fn expected_wait_includes_one_whole_turn_per_waiter_ahead() {
     let mut queue = SlotQueue::new(1);
     for began_at_ms in 1..=4 {
         request(&mut queue, 0, began_at_ms);
     }
+    release(&mut queue, 2_000);
+    release(&mut queue, 3_000);
+    let new = ticket(&mut queue, 3_000);
+    let refusals = [3_250, 3_251].map(|ms| queue.is_overloaded(at(ms), new, TIME_LIMIT));
+    assert_eq!(refusals, [false, true]);
+}
+
+#[test]
+fn queue_that_is_older_than_the_time_limit_admits_only_short_waits() {
+    let mut queue = SlotQueue::new(1);
+    for began_at_ms in 1..=4 {
+        request(&mut queue, 0, began_at_ms);
+    }
     release(&mut queue, 5_000);
-    release(&mut queue, 6_000);
-    let new = ticket(&mut queue, 6_000);
-    let refusals = [6_250, 6_251].map(|ms| queue.is_overloaded(at(ms), new, TIME_LIMIT));
+    release(&mut queue, 5_100);
+    let new = ticket(&mut queue, 5_100);
+    let refusals = [5_500, 5_501].map(|ms| queue.is_overloaded(at(ms), new, TIME_LIMIT));
     assert_eq!(refusals, [false, true]);
 }
 

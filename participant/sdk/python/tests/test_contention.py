@@ -83,11 +83,25 @@ def test_only_transactions_that_would_wait_too_long_are_rejected():
     assert [admits(9), admits(1), admits(9, is_handler=True), admits(9, depth=1)] == [False, True, True, True]
     now = 5
     earlier[0].release()
-    now = 6
+    now = 5.399
     earlier[1].release()
     assert admits(9)
-    now = 6.001
+    now = 5.401
     assert not admits(9)
+
+
+def test_queue_is_standing_from_its_200th_scope_until_it_is_empty() -> None:
+    now = 0.0
+    slots = Slots(2, clock=lambda: now)
+    for start_ms in (0, 2000):
+        admitted = []
+        for ms in range(start_ms, start_ms + 960, 4):
+            now = ms / 1000
+            if slot := enqueue(slots, ms):
+                admitted.append(slot)
+        assert sum(not slot.is_granted for slot in admitted) == 200
+        for slot in admitted:
+            slot.release()
 
 
 def test_only_the_youngest_transactions_are_reported_as_holders():

@@ -12,6 +12,13 @@ const maxReportedHolders = 64;
 /** How many more grants than waiters are remembered, so that the wait of a burst can be estimated. */
 const spareGrantTimes = 1024;
 
+/** A queue is standing once it has admitted this many scopes without becoming empty. */
+const maxBurstSize = 200;
+
+/** The fraction of its time limit for which a transaction may have to wait, during a burst and in a standing queue. */
+const burstWaitDivisor = 4;
+const standingWaitDivisor = 10;
+
 /** What the queue needs to know about a scope. */
 export interface SlotOwner {
   readonly kind: string;
@@ -125,7 +132,15 @@ export class SlotQueue {
   #isOverloadedFor(request: SlotRequest, maxWaitMs: number): boolean {
     const aheadCount = this.#countAhead(request);
     const slotCount = this.#pool.maxConnections - 1;
-    return aheadCount >= slotCount && this.#msSinceGrant(aheadCount) > maxWaitMs / 4;
+    return aheadCount >= slotCount && this.#msSinceGrant(aheadCount) > this.#tolerableWaitMs(maxWaitMs);
+  }
+
+  /** Returns a shorter time once the queue is too large or too old for a burst, as in CoDel. */
+  #tolerableWaitMs(maxWaitMs: number): number {
+    const grantCount = this.#progress.length - 1;
+    const admittedCount = grantCount + this.#waiters.length;
+    const isStanding = admittedCount >= maxBurstSize || this.#msSinceGrant(grantCount) > maxWaitMs;
+    return maxWaitMs / (isStanding ? standingWaitDivisor : burstWaitDivisor);
   }
 
   #countAhead(request: SlotRequest): number {

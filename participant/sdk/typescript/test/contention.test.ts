@@ -78,11 +78,24 @@ test('only transactions that would wait too long are rejected', () => {
   assert.deepEqual([newcomer, transactionAt(1), handlerAt(9), child].map(admits), [false, true, true, true]);
   nowMs = 5_000;
   queue.release(first);
-  nowMs = 6_000;
+  nowMs = 5_400;
   queue.release(second);
   assert.ok(admits(newcomer));
-  nowMs = 6_001;
+  nowMs = 5_401;
   assert.ok(!admits(newcomer));
+});
+
+test('a queue is standing from its 200th scope until it is empty', () => {
+  let nowMs = 0;
+  const queue = new SlotQueue({ maxConnections: 2 }, () => nowMs);
+  for (const startMs of [0, 2_000]) {
+    const admitted = [...Array(240).keys()].flatMap((number) => {
+      nowMs = startMs + 4 * number;
+      return queue.enqueue(transactionAt(nowMs), 4_000) ?? [];
+    });
+    assert.equal(admitted.filter(({ isGranted }) => !isGranted).length, 200);
+    for (const request of admitted) queue.withdraw(request);
+  }
 });
 
 test('only the youngest transactions are reported as holders', () => {

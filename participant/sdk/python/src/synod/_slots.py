@@ -19,6 +19,11 @@ RESERVATION_TIME = 5.0
 MAX_REPORTED_HOLDERS = 64
 # How many more grants than waiters are remembered, so that the wait of a burst can be estimated.
 SPARE_GRANT_TIMES = 1024
+# A queue is standing once it has admitted this many scopes without becoming empty.
+MAX_BURST_SIZE = 200
+# The fraction of its time limit for which a transaction may have to wait, during a burst and in a standing queue.
+BURST_WAIT_DIVISOR = 4
+STANDING_WAIT_DIVISOR = 10
 
 _arrivals = itertools.count()
 _rank = operator.attrgetter("rank")
@@ -131,7 +136,13 @@ class Slots:
         """Expect the waiters ahead of a new one to take as long as the same number of recent grants did."""
         slot_count = self._max_connections - 1
         expected_wait = self._clock() - self._progress[max(len(self._progress) - 1 - ahead_count, 0)]
-        return ahead_count >= slot_count and expected_wait > max_wait / 4
+        return ahead_count >= slot_count and expected_wait > self._tolerable_wait(max_wait)
+
+    def _tolerable_wait(self, max_wait: float) -> float:
+        """Return a shorter time once the queue is too large or too old for a burst, as in CoDel."""
+        admitted_count = len(self._progress) - 1 + len(self._waiting)
+        is_standing = admitted_count >= MAX_BURST_SIZE or self._clock() - self._progress[0] > max_wait
+        return max_wait / (STANDING_WAIT_DIVISOR if is_standing else BURST_WAIT_DIVISOR)
 
     def _grant(self) -> None:
         while len(self._held) < self._max_connections and (first := self._first_admitted()):

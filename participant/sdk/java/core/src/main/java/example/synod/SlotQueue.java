@@ -26,6 +26,12 @@ final class SlotQueue {
     private static final int MAX_REPORTED_HOLDERS = 64;
     /** How many more grants than waiters are remembered, so that the wait of a burst can be estimated. */
     private static final int SPARE_GRANT_TIMES = 1024;
+    /** A queue is standing once it has admitted this many scopes without becoming empty. */
+    private static final int MAX_BURST_SIZE = 200;
+    /** The fraction of its time limit for which a transaction may have to wait during a burst. */
+    private static final int BURST_WAIT_DIVISOR = 4;
+    /** The same for a standing queue. */
+    private static final int STANDING_WAIT_DIVISOR = 10;
 
     private static final Comparator<Slot> OLDEST_FIRST =
             Comparator.comparing((Slot slot) -> slot.age).thenComparingLong(slot -> slot.arrival);
@@ -179,7 +185,16 @@ final class SlotQueue {
 
     /** Expects the waiters ahead of a new one to take as long as the same number of recent grants did. */
     private boolean isOverloaded(int aheadCount, long maxWaitMs) {
-        return aheadCount >= slotCount && nsSinceGrant(aheadCount) > TimeUnit.MILLISECONDS.toNanos(maxWaitMs) / 4;
+        long maxWaitNs = TimeUnit.MILLISECONDS.toNanos(maxWaitMs);
+        return aheadCount >= slotCount && nsSinceGrant(aheadCount) > tolerableWaitNs(maxWaitNs);
+    }
+
+    /** Returns a shorter time once the queue is too large or too old for a burst, as in CoDel. */
+    private long tolerableWaitNs(long maxWaitNs) {
+        int grantCount = progressNs.size() - 1;
+        int admittedCount = grantCount + waiters.size();
+        boolean isStanding = admittedCount >= MAX_BURST_SIZE || nsSinceGrant(grantCount) > maxWaitNs;
+        return maxWaitNs / (isStanding ? STANDING_WAIT_DIVISOR : BURST_WAIT_DIVISOR);
     }
 
     /** Returns the age of the grant that this many others have followed, or that of the queue if there were fewer. */

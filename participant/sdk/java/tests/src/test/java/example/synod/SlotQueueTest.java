@@ -3,6 +3,7 @@ package example.synod;
 import static org.assertj.core.api.Assertions.assertThat;
 
 import example.synod.SlotQueue.Slot;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.TimeUnit;
 import java.util.stream.IntStream;
@@ -43,11 +44,24 @@ class SlotQueueTest {
         assertAdmitted(handlerAt(9));
         nowMs = 5_000;
         queue.release(earlier.get(0));
-        nowMs = 6_000;
+        nowMs = 5_400;
         queue.release(earlier.get(1));
         assertAdmitted(transactionAt(9));
-        nowMs = 6_001;
+        nowMs = 5_401;
         assertThat(transactionAt(9)).isNull();
+    }
+
+    @Test
+    void queueIsStandingFromIts200thScopeUntilItIsEmpty() {
+        for (int startMs : List.of(0, 2_000)) {
+            List<Slot> admitted = new ArrayList<>();
+            for (nowMs = startMs; nowMs < startMs + 960; nowMs += 4) {
+                Slot slot = transactionAt((int) nowMs);
+                if (slot != null) admitted.add(slot);
+            }
+            assertThat(admitted).filteredOn(slot -> !slot.isGranted()).hasSize(200);
+            admitted.forEach(queue::release);
+        }
     }
 
     @Test
