@@ -24,7 +24,7 @@ const (
 	maxBurstSize = 200
 	// The fraction of its time limit for which a transaction may have to wait, during a burst and in a standing queue.
 	burstWaitDivisor    = 4
-	standingWaitDivisor = 10
+	standingWaitDivisor = 20
 )
 
 // slotQueue grants slots, each of which is the right to one of a pool's connections. Its methods take the pool's current

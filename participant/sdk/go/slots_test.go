@@ -60,8 +60,8 @@ func TestOnlyTransactionsThatWouldWaitTooLongAreRejected(t *testing.T) {
 	expect("a holder's child", child, 1001, true)
 	queue.release(earlier[0], 2, time.UnixMilli(5000))
 	queue.release(earlier[1], 2, time.UnixMilli(5100))
-	expect("a tenth of the lock timeout in an old queue", transactionAt(9), 5400, true)
-	expect("more than a tenth", transactionAt(9), 5401, false)
+	expect("a twentieth of the lock timeout in an old queue", transactionAt(9), 5200, true)
+	expect("more than a twentieth", transactionAt(9), 5201, false)
 }
 
 func TestQueueIsStandingFromIts200thScopeUntilItIsEmpty(t *testing.T) {

@@ -4,8 +4,9 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Under a lasting overload, there is one retry for this many commits.
-const COMMITS_PER_RETRY: u32 = 2;
+/// Under a lasting overload, there is one retry for this many commits. A retry that is admitted takes the place of a new
+/// transaction, and is already late.
+const COMMITS_PER_RETRY: u32 = 10;
 
 /// Number of retries that are allowed without any commit, so that a short burst fails no transaction.
 const BURST_RETRIES: u32 = 100;
@@ -46,6 +47,6 @@ mod tests {
             (0..commit_count).for_each(|_| budget.on_commit());
             (0..1_000).filter(|_| budget.try_spend()).count()
         };
-        assert_eq!([0, 0, 10, 5_000].map(retries_after), [100, 0, 5, 100]);
+        assert_eq!([0, 0, 50, 5_000].map(retries_after), [100, 0, 5, 100]);
     }
 }

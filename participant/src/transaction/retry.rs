@@ -170,7 +170,7 @@ impl Participant {
     /// request that was sent and returned none, for example because of a gateway's error page, counts as a step.
     ///
     /// If an [overloaded](crate::resource::ResourceError::Overloaded) pool has refused the attempt, the delay is 1 s longer.
-    /// After a burst of 100, a process makes only one such retry for every two commits.
+    /// After a burst of 100, a process makes only one such retry for every ten commits.
     ///
     /// If the response to a commit is lost, the outcome is [resolved](crate::InDoubt::resolve) for up to
     /// [`resolve_timeout`](RetryOptions::resolve_timeout). The work runs again only if the transaction is known

@@ -25,7 +25,7 @@ pub const RESERVATION_TIME: Duration = Duration::from_secs(5);
 const BURST_WAIT_DIVISOR: u32 = 4;
 
 /// The same for a standing queue.
-const STANDING_WAIT_DIVISOR: u32 = 10;
+const STANDING_WAIT_DIVISOR: u32 = 20;
 
 /// A queue is standing once it has admitted this many requests without becoming empty. Time alone could not tell an overload
 /// from a burst that arrives slowly, until the queue held seconds of work.

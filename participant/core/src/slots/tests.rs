@@ -56,8 +56,8 @@ fn three_times_the_capacity_keeps_the_pool_busy_and_the_wait_short() {
             waits_ms.push(now_ms - release(&mut queue, now_ms).expect("a waiter takes every free slot"));
         }
     }
-    assert!(waits_ms.iter().all(|&wait_ms| wait_ms < 1_100));
-    assert!(waits_ms[1_000..].iter().all(|&wait_ms| wait_ms < 550));
+    assert!(waits_ms.iter().all(|&wait_ms| wait_ms < 650));
+    assert!(waits_ms[1_000..].iter().all(|&wait_ms| wait_ms < 300));
 
     let callee_of_an_old_transaction = ticket(&mut queue, 29_000);
     assert!(!queue.is_overloaded(at(30_000), callee_of_an_old_transaction, TIME_LIMIT));
@@ -118,7 +118,7 @@ fn queue_that_is_older_than_the_time_limit_admits_only_short_waits() {
     release(&mut queue, 5_000);
     release(&mut queue, 5_100);
     let new = ticket(&mut queue, 5_100);
-    let refusals = [5_500, 5_501].map(|ms| queue.is_overloaded(at(ms), new, TIME_LIMIT));
+    let refusals = [5_250, 5_251].map(|ms| queue.is_overloaded(at(ms), new, TIME_LIMIT));
     assert_eq!(refusals, [false, true]);
 }
 

@@ -83,10 +83,10 @@ def test_only_transactions_that_would_wait_too_long_are_rejected():
     assert [admits(9), admits(1), admits(9, is_handler=True), admits(9, depth=1)] == [False, True, True, True]
     now = 5
     earlier[0].release()
-    now = 5.399
+    now = 5.199
     earlier[1].release()
     assert admits(9)
-    now = 5.401
+    now = 5.201
     assert not admits(9)
 
 

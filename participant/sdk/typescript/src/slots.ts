@@ -17,7 +17,7 @@ const maxBurstSize = 200;
 
 /** The fraction of its time limit for which a transaction may have to wait, during a burst and in a standing queue. */
 const burstWaitDivisor = 4;
-const standingWaitDivisor = 10;
+const standingWaitDivisor = 20;
 
 /** What the queue needs to know about a scope. */
 export interface SlotOwner {

@@ -78,10 +78,10 @@ test('only transactions that would wait too long are rejected', () => {
   assert.deepEqual([newcomer, transactionAt(1), handlerAt(9), child].map(admits), [false, true, true, true]);
   nowMs = 5_000;
   queue.release(first);
-  nowMs = 5_400;
+  nowMs = 5_200;
   queue.release(second);
   assert.ok(admits(newcomer));
-  nowMs = 5_401;
+  nowMs = 5_201;
   assert.ok(!admits(newcomer));
 });
 

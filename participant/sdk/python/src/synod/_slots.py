@@ -23,7 +23,7 @@ SPARE_GRANT_TIMES = 1024
 MAX_BURST_SIZE = 200
 # The fraction of its time limit for which a transaction may have to wait, during a burst and in a standing queue.
 BURST_WAIT_DIVISOR = 4
-STANDING_WAIT_DIVISOR = 10
+STANDING_WAIT_DIVISOR = 20
 
 _arrivals = itertools.count()
 _rank = operator.attrgetter("rank")

@@ -31,7 +31,7 @@ final class SlotQueue {
     /** The fraction of its time limit for which a transaction may have to wait during a burst. */
     private static final int BURST_WAIT_DIVISOR = 4;
     /** The same for a standing queue. */
-    private static final int STANDING_WAIT_DIVISOR = 10;
+    private static final int STANDING_WAIT_DIVISOR = 20;
 
     private static final Comparator<Slot> OLDEST_FIRST =
             Comparator.comparing((Slot slot) -> slot.age).thenComparingLong(slot -> slot.arrival);

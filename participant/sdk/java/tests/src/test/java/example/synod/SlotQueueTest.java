@@ -44,10 +44,10 @@ class SlotQueueTest {
         assertAdmitted(handlerAt(9));
         nowMs = 5_000;
         queue.release(earlier.get(0));
-        nowMs = 5_400;
+        nowMs = 5_200;
         queue.release(earlier.get(1));
         assertAdmitted(transactionAt(9));
-        nowMs = 5_401;
+        nowMs = 5_201;
         assertThat(transactionAt(9)).isNull();
     }
 
