@@ -16,6 +16,7 @@ from .integration import (
     IncomingRequest,
     RouteList,
     Verdict,
+    reserve_threads_for_calls,
     run_blocking,
     wait_for_hooks,
 )
@@ -41,6 +42,7 @@ class SynodMiddleware:
     ) -> None:
         self.app = app
         self._joins = joins if callable(joins) else RouteList(joins)
+        reserve_threads_for_calls()
 
     async def __call__(self, scope: _Message, receive: _Receive, send: _Send) -> None:
         if scope["type"] == "lifespan":

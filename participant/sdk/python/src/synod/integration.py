@@ -20,6 +20,7 @@ from ._io import run as run_blocking
 from ._marks import ViewMark, check_views, mark_of
 from ._patching import wrap_method
 from ._publish import Publication, PublishManyOptions, PublishOptions
+from ._request_threads import reserve_threads_for_calls
 from ._responses import add_status_reader
 from ._routines import FunctionCalls
 from ._savepoints import Savepoint, watch_savepoints
@@ -58,6 +59,7 @@ __all__ = [
     "require_interfaces",
     "require_tested_version",
     "require_version",
+    "reserve_threads_for_calls",
     "run_blocking",
     "stand_in",
     "unknown_functions",

@@ -6,7 +6,15 @@ from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from . import UsageError
-from .integration import CONTEXT_HEADER, REQUEST_HEADERS, IncomingRequest, RouteList, Verdict, run_blocking
+from .integration import (
+    CONTEXT_HEADER,
+    REQUEST_HEADERS,
+    IncomingRequest,
+    RouteList,
+    Verdict,
+    reserve_threads_for_calls,
+    run_blocking,
+)
 
 __all__ = ["EXCEPTION_KEY", "SynodMiddleware", "defer_close_callbacks"]
 
@@ -27,6 +35,7 @@ class SynodMiddleware:
     def __init__(self, app: WSGIApplication, *, joins: Iterable[str] | Callable[[WSGIEnvironment], bool] = ()) -> None:
         self.app = app
         self._joins = joins if callable(joins) else RouteList(joins)
+        reserve_threads_for_calls()
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         keys = {name: "HTTP_" + name.upper().replace("-", "_") for name in REQUEST_HEADERS}

@@ -22,6 +22,7 @@ from ..integration import (
     add_status_reader,
     check_views,
     mark_of,
+    reserve_threads_for_calls,
     run_blocking,
 )
 from ._alias import check_aliases, registered_aliases
@@ -43,6 +44,7 @@ class SynodMiddleware:
         allow_unrouted_joins = getattr(settings, "SYNOD_ALLOW_UNROUTED_JOINS", False)
         check_views(_views(get_resolver()), allow_unrouted_joins=allow_unrouted_joins)
         _replace_atomic_requests()
+        reserve_threads_for_calls()
         got_request_exception.connect(_record_exception)
         self._get_response = get_response
 

@@ -49,7 +49,9 @@ class SynodRoute(fastapi.routing.APIRoute):
         mark = mark_of(self.endpoint)
         if mark is None:
             return handler
-        limiter = anyio.CapacityLimiter(_MAX_BLOCKING_SCOPES)
+        # On an optional route, initiators must not take the threads that their own calls need.
+        call_limiter = anyio.CapacityLimiter(_MAX_BLOCKING_SCOPES)
+        initiator_limiter = anyio.CapacityLimiter(_MAX_BLOCKING_SCOPES)
 
         async def handle_in_scope(request: Request) -> Response:
             incoming = current_owner()
@@ -69,6 +71,7 @@ class SynodRoute(fastapi.routing.APIRoute):
             if mark.is_async:
                 response = await mark.run(work, (), request.path_params)
             else:
+                limiter = call_limiter if incoming.carries_transaction else initiator_limiter
                 response = await anyio.to_thread.run_sync(_run_in_thread, mark, work, request, limiter=limiter)
             return cast(Response, response)
 
@@ -106,25 +109,10 @@ class SynodMiddleware(asgi.SynodMiddleware):
 def _run_in_thread(mark: ViewMark, work: Callable[[], Awaitable[Response]], request: Request) -> Any:
     """Hold a blocking scope in this thread, while the event loop passes the work to FastAPI's threads as usual."""
 
-    async def run_in_loop() -> Response:
-        with _additional_worker_thread():
-            return await work()
-
     async def wait_for_loop() -> Response:
-        return anyio.from_thread.run(lend_scope(run_in_loop, is_worker_thread=_is_worker_thread))
+        return anyio.from_thread.run(lend_scope(work, is_worker_thread=_is_worker_thread))
 
     return run_blocking(mark.run(wait_for_loop, (), request.path_params))
-
-
-@contextlib.contextmanager
-def _additional_worker_thread() -> Iterator[None]:
-    """Prevent a deadlock in which all threads wait for connections, whose holders need a thread for their views."""
-    limiter = anyio.to_thread.current_default_thread_limiter()
-    limiter.total_tokens += 1
-    try:
-        yield
-    finally:
-        limiter.total_tokens -= 1
 
 
 def _is_worker_thread() -> bool:

@@ -42,6 +42,11 @@ final class TestAgent implements BeforeAllCallback, AfterAllCallback {
         return this;
     }
 
+    TestAgent withLockTimeout(Duration timeout) {
+        environment.put("SYNOD_LOCK_TIMEOUT_MS", String.valueOf(timeout.toMillis()));
+        return this;
+    }
+
     Path socket() {
         return directory.resolve("agent.sock");
     }

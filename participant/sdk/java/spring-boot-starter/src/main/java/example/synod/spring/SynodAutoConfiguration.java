@@ -10,6 +10,7 @@ import example.synod.json.Jackson2Codec;
 import example.synod.json.Jackson3Codec;
 import example.synod.json.JsonCodec;
 import io.micrometer.observation.ObservationRegistry;
+import jakarta.servlet.ServletContext;
 import java.time.Duration;
 import java.time.temporal.ChronoUnit;
 import java.util.concurrent.atomic.AtomicReference;
@@ -17,12 +18,14 @@ import java.util.function.Supplier;
 import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
 import javax.sql.DataSource;
+import org.apache.catalina.Valve;
 import org.springframework.aop.Advisor;
 import org.springframework.aop.config.AopConfigUtils;
 import org.springframework.aop.support.DefaultPointcutAdvisor;
 import org.springframework.aop.support.annotation.AnnotationMatchingPointcut;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.beans.factory.support.BeanDefinitionRegistryPostProcessor;
@@ -47,6 +50,7 @@ import org.springframework.core.env.Environment;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.function.SingletonSupplier;
 import org.springframework.web.servlet.handler.MappedInterceptor;
+import org.springframework.web.servlet.mvc.method.annotation.RequestMappingHandlerMapping;
 import tools.jackson.databind.json.JsonMapper;
 
 /**
@@ -204,6 +208,24 @@ public final class SynodAutoConfiguration {
         @Bean
         MappedInterceptor synodJoinInterceptor(JoinFilter filter) {
             return new MappedInterceptor(null, filter);
+        }
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @Conditional(EnabledCondition.class)
+    @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.SERVLET)
+    @ConditionalOnClass({RequestMappingHandlerMapping.class, Valve.class})
+    static class TomcatConfiguration {
+        /** A service without a route that joins gets no calls, so its Tomcat stays as it is. */
+        @Bean
+        SmartInitializingSingleton synodCallThreads(
+                ObjectProvider<RequestMappingHandlerMapping> mappings, ObjectProvider<ServletContext> servletContext) {
+            return () -> {
+                boolean getsCalls = mappings.stream()
+                        .flatMap(mapping -> mapping.getHandlerMethods().values().stream())
+                        .anyMatch(method -> method.hasMethodAnnotation(SynodJoin.class));
+                if (getsCalls) servletContext.ifAvailable(CallThreadsValve::install);
+            };
         }
     }
 
