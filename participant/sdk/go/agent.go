@@ -81,6 +81,12 @@ func (r *reply) read(input *bufio.Reader) error {
 	return nil
 }
 
+// scopeChannel serves the requests of a scope. It is a [channel], or a [lazyChannel].
+type scopeChannel interface {
+	request(ctx context.Context, req request, wait time.Duration) (reply, error)
+	Close() error
+}
+
 type channel struct {
 	standin.Conn
 	lines *bufio.Reader
@@ -122,8 +128,13 @@ func (ch *channel) request(ctx context.Context, req request, wait time.Duration)
 		ch.lines.Reset(ch.Conn)
 		return reply{}, lost(err)
 	}
+	return r, r.err()
+}
+
+// err returns the error that the reply reports, if any.
+func (r *reply) err() error {
 	if r.Error == "" {
-		return r, nil
+		return nil
 	}
 	failure := &Error{Kind: ErrAborted, Status: r.Status, Message: r.Message, Reason: r.Reason}
 	switch {
@@ -134,7 +145,7 @@ func (ch *channel) request(ctx context.Context, req request, wait time.Duration)
 	case r.Error == "in_doubt":
 		failure.Kind = ErrInDoubt
 	}
-	return r, failure
+	return failure
 }
 
 // open sends a request that is safe to repeat, and returns its channel for the rest of the scope.
@@ -146,6 +157,9 @@ func (c *Client) open(ctx context.Context, req request, wait time.Duration) (*ch
 		}
 		r, err := ch.request(ctx, req, wait)
 		if err == nil {
+			if r.LockTimeoutMS > 0 && !ch.isStandIn {
+				c.lockTimeoutMS.Store(r.LockTimeoutMS)
+			}
 			return ch, r, nil
 		}
 		ch.Close()

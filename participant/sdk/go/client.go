@@ -44,8 +44,10 @@ type Client struct {
 	idle         chan *channel
 	// Selects the address to try first.
 	failureCount atomic.Uint64
-	hookSlots    hookSlots
-	hints        hintQueue
+	// The latest lock timeout that an agent has reported, or 0.
+	lockTimeoutMS atomic.Int64
+	hookSlots     hookSlots
+	hints         hintQueue
 	// Holds the idle channel for hints, so that they neither take nor close the channels of scopes.
 	hintChannel chan *channel
 

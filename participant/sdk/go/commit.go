@@ -64,7 +64,7 @@ func (s *scope) endBranches() (err error) {
 	if len(s.branches) == 0 {
 		return nil
 	}
-	if s.channel.isStandIn {
+	if s.standInConn() != nil {
 		if hasRolledBack, err := s.rollBackUnlessCommitted(); hasRolledBack {
 			return err
 		}
@@ -215,7 +215,7 @@ func (s *scope) sendEnd(req request, wait time.Duration) (reply, error) {
 func (s *scope) releaseChannel() {
 	if !s.isChannelReusable {
 		s.channel.Close()
-	} else if !s.isJob {
-		s.client.release(s.channel)
+	} else if ch := s.openedChannel(); ch != nil && !s.isJob {
+		s.client.release(ch)
 	}
 }

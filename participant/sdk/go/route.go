@@ -115,7 +115,12 @@ func (c *Client) openRoute(ctx context.Context, method string, route Route, head
 		}
 	}
 	maps.Copy(headers, c.traceHeaders(ctx))
-	if _, hasContext := headers[ContextHeader]; !hasContext && (route.Mode != Required || standin.IsOn()) {
+	_, hasContext := headers[ContextHeader]
+	if !hasContext && route.Mode.isReadOnly() && !standin.IsOn() {
+		ch, opening := c.openLazily(route.addTo(request{"op": "begin", "headers": headers}))
+		return c.newScope(ctx, initiatorScope, ch, opening), nil
+	}
+	if !hasContext && (route.Mode != Required || standin.IsOn()) {
 		txn := &initiator{client: c, route: route, standsForCaller: route.Mode == Required, startedAt: time.Now()}
 		return txn.begin(ctx, headers)
 	}

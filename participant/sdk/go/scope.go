@@ -80,7 +80,7 @@ type scope struct {
 	holdsHookSlot bool
 
 	requesting sync.Mutex
-	channel    *channel
+	channel    scopeChannel
 	// The reply to `end` has arrived.
 	isChannelReusable bool
 	// The offers expire with the first call.
@@ -96,7 +96,7 @@ type scope struct {
 	reports map[string]*branchReport
 }
 
-func (c *Client) newScope(ctx context.Context, kind scopeKind, ch *channel, opening reply) *scope {
+func (c *Client) newScope(ctx context.Context, kind scopeKind, ch scopeChannel, opening reply) *scope {
 	timeout := time.Duration(opening.TimeoutMS) * time.Millisecond
 	now := time.Now()
 	s := &scope{

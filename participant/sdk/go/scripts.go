@@ -140,7 +140,8 @@ func (e *enlistment) takeScripts(ctx context.Context) error {
 
 func (e *enlistment) requestScripts(ctx context.Context) error {
 	req := withDatabase(e.pool.Database, request{"op": "branch"})
-	if e.scope.channel.isStandIn {
+	// Only the agent knows the engine by itself.
+	if _, isLazy := e.scope.channel.(*lazyChannel); isLazy || e.scope.standInConn() != nil {
 		req["engine"] = e.pool.Engine
 	}
 	r, err := e.scope.requestLocked(ctx, req)

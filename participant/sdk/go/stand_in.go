@@ -37,6 +37,14 @@ func (c *Client) connectTo(standIn standin.StandIn) *channel {
 	return &channel{Conn: conn, lines: bufio.NewReader(conn), isStandIn: true}
 }
 
+// standInConn returns the scope's connection to the test mode, or nil.
+func (s *scope) standInConn() standin.Conn {
+	if ch, isOpen := s.channel.(*channel); isOpen && ch.isStandIn {
+		return ch.Conn
+	}
+	return nil
+}
+
 // rollBackUnlessCommitted asks the test mode for the outcome, which an end script must know there, since it commits.
 func (s *scope) rollBackUnlessCommitted() (hasRolledBack bool, err error) {
 	s.requesting.Lock()
@@ -56,7 +64,7 @@ func recordInTest(ctx context.Context, standIn standin.StandIn, events []encoded
 		messages[index] = Message{Topic: event.Topic, Key: []byte(event.Key), Body: bytes.Clone(event.Body), Headers: event.Headers}
 	}
 	if s := scopeOf(ctx); s != nil {
-		return standIn.Record(messages, s.channel.Conn)
+		return standIn.Record(messages, s.standInConn())
 	}
 	return standIn.Record(messages, nil)
 }

@@ -232,6 +232,8 @@ pub(super) struct Begin {
     pub(super) elapsed_ms: u64,
     /// Makes the commit return at the decision.
     pub(super) skip_visibility_wait: Option<bool>,
+    /// The id under which a read-only route has run without its agent.
+    pub(super) gtid: Option<String>,
     #[serde(flatten)]
     pub(super) route: RouteFields,
 }

@@ -100,6 +100,7 @@ pub(super) async fn initiate(
     let _open = service.track_transaction();
     let admitted = service.participant().and_then(|participant| {
         let mut options = participant.admit_initiator(begin.route.mode(), service.transaction_options)?;
+        options.proposed_gtid = begin.gtid.as_deref().and_then(|gtid| gtid.parse().ok());
         if begin.skip_visibility_wait == Some(true) {
             options = options.visibility_timeout(Duration::ZERO);
         }

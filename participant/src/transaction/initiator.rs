@@ -9,7 +9,7 @@ use synod_participant_core::scope::LockRejection;
 use synod_participant_core::session::RequestError;
 use synod_participant_core::transaction::CommitSubmission;
 use synod_proto::history::{Label, MAX_LABELS};
-use synod_proto::ids::Gtid;
+use synod_proto::ids::{Gtid, UnixMillis};
 use synod_proto::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS, MAX_REQUIRED_LOCKS};
 use synod_proto::random::Random;
 use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection};
@@ -45,6 +45,8 @@ pub struct TransactionOptions {
     visibility_timeout: Duration,
     /// Set for a request that reaches a read-only route without a transaction.
     pub(crate) is_read_only: bool,
+    /// The id under which an SDK has run such a request before it needed its agent.
+    pub(crate) proposed_gtid: Option<Gtid>,
 }
 
 impl Default for TransactionOptions {
@@ -53,6 +55,7 @@ impl Default for TransactionOptions {
             deadline: Duration::from_millis(DEFAULT_DEADLINE_MS),
             visibility_timeout: DEFAULT_VISIBILITY_TIMEOUT,
             is_read_only: false,
+            proposed_gtid: None,
         }
     }
 }
@@ -85,6 +88,17 @@ impl TransactionOptions {
             "a deadline of {} ms exceeds the maximum of {MAX_DEADLINE_MS} ms; split the work into several transactions",
             self.deadline.as_millis()
         )))
+    }
+
+    /// Returns the proposed gtid, unless callees could reject the time in it. A transaction that may write always gets a
+    /// gtid that names this process, so that the leader can abort it when the process is lost (T17).
+    fn usable_gtid(self, now: UnixMillis) -> Option<Gtid> {
+        const MAX_AHEAD_MS: u64 = 1000;
+        let is_recent = |gtid: &Gtid| {
+            gtid.began_at() <= now.plus(MAX_AHEAD_MS) && now <= gtid.began_at().plus(DEFAULT_DEADLINE_MS)
+        };
+        self.proposed_gtid
+            .filter(|gtid| self.is_read_only && is_recent(gtid))
     }
 
     pub(super) fn limit_deadline(self, limit: Duration) -> Self {
@@ -142,7 +156,9 @@ impl Participant {
     ) -> Transaction {
         confinement::on_begin();
         let now = self.now();
-        let gtid = self.session().new_gtid(now);
+        let gtid = options
+            .usable_gtid(now)
+            .unwrap_or_else(|| self.session().new_gtid(now));
         let deadline_ms = u64::try_from(options.deadline.as_millis())
             .expect("the deadline was validated")
             .max(1);

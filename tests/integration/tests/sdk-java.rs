@@ -45,11 +45,11 @@ fn boot4() -> Command {
 sdk_tests! {
     &GUIDE;
     jdbc_on_postgres: Postgres "jdbc-postgresql" plain {Unregistered} [Application],
-    jdbc_template_on_mariadb: MariaDb "template-mariadb feign" boot4 {Unregistered},
-    jooq_on_postgres: Postgres "jooq-postgresql druid dynamic interface" boot4 {Unregistered},
-    jpa_on_mysql: MySql "jpa-mysql resttemplate" boot3 {Unregistered},
-    jpa_on_postgres: Postgres "jpa-postgresql restclient" boot4 {Unregistered} [Agent],
-    mybatis_on_mysql: MySql "mybatis-mysql druid dynamic feign" boot3 {Unregistered},
+    jdbc_template_on_mariadb: MariaDb "template-mariadb feign" boot4 {Unregistered, Lookup},
+    jooq_on_postgres: Postgres "jooq-postgresql druid dynamic interface" boot4 {Unregistered, Lookup},
+    jpa_on_mysql: MySql "jpa-mysql resttemplate" boot3 {Unregistered, Lookup},
+    jpa_on_postgres: Postgres "jpa-postgresql restclient" boot4 {Unregistered, Lookup} [Agent],
+    mybatis_on_mysql: MySql "mybatis-mysql druid dynamic feign" boot3 {Unregistered, Lookup},
 }
 
 #[tokio::test]

@@ -17,6 +17,8 @@ pub enum Escape {
     Detached,
     /// A scope inside a local transaction.
     Enclosed,
+    /// A write of a read-only route that is called without a transaction, if that runs without a scope.
+    Lookup,
 }
 
 /// Rule 22.

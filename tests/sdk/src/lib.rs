@@ -11,6 +11,7 @@ pub mod faults;
 pub mod grpc;
 mod handlers;
 pub mod logins;
+pub mod lookups;
 pub mod messages;
 pub mod outages;
 mod peer;
@@ -64,6 +65,7 @@ macro_rules! sdk_tests {
                 let mut world = $crate::World::start(ADAPTER).await;
                 $crate::rules::check_all(&world).await;
                 $crate::deadlocks::check(&mut world).await;
+                $crate::lookups::check(&mut world).await;
             }
 
             $(#[tokio::test]

@@ -4,8 +4,16 @@ import { createHmac, randomBytes, timingSafeEqual } from 'node:crypto';
 import { readFileSync } from 'node:fs';
 import net from 'node:net';
 import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
 import tls from 'node:tls';
-import { AgentLostError, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
+import {
+  AgentLostError,
+  type Failure,
+  fromReply,
+  inDoubtFromReply,
+  RetryableError,
+  UsageError,
+} from './errors.ts';
 import { type Address, parseAddresses, variable } from './settings.ts';
 import { standIn } from './stand-in.ts';
 
@@ -19,6 +27,11 @@ export const timeoutMs = 5_000;
 /** The agent replies to `next` and `await_commit` after 5 s at the latest. */
 export const pollTimeoutMs = 10_000;
 export const reconnectDelayMs = 250;
+
+/** How long `begin` and `retry` are repeated while no agent can serve them. */
+export const outageLimitMs = 10_000;
+
+const defaultLockTimeoutMs = 5_000;
 
 /** Node.js cannot exit while a TCP connection is being opened, so a request in the background gives up early. */
 const backgroundTimeoutMs = 1_000;
@@ -201,6 +214,8 @@ export interface AgentOptions {
 export class Agent {
   readonly traceHeaders: () => Record<string, string>;
   readonly onError: (error: unknown) => void;
+  /** The latest that an agent has reported. */
+  lockTimeoutMs = defaultLockTimeoutMs;
   readonly #options: AgentOptions;
   readonly #isBackground: boolean;
   readonly #idle: Channel[] = [];
@@ -232,7 +247,9 @@ export class Agent {
     while (idle && !idle.isOpen) idle = this.#idle.pop();
     const channel = idle ?? (await this.#connect());
     try {
-      return [channel, await channel.request<T>(request, waitMs)];
+      const reply = await channel.request<T & { lock_timeout_ms?: number }>(request, waitMs);
+      this.lockTimeoutMs = reply.lock_timeout_ms ?? this.lockTimeoutMs;
+      return [channel, reply];
     } catch (error) {
       channel.close();
       if (!(error instanceof AgentLostError)) throw error;
@@ -292,6 +309,21 @@ export class Agent {
       if (!this.#loadedTls) throw error;
     }
     return { secureContext: this.#loadedTls };
+  }
+}
+
+/** Repeats a request to the agent, with exponential backoff, while its error is retryable. */
+export async function repeat<T>(send: () => Promise<T>, limitMs: number, signal?: AbortSignal): Promise<T> {
+  const endsAt = performance.now() + limitMs;
+  for (let boundMs = 20; ; boundMs = Math.min(2 * boundMs, 1_000)) {
+    signal?.throwIfAborted();
+    try {
+      return await send();
+    } catch (error) {
+      const delayMs = Math.random() * boundMs;
+      if (!(error instanceof RetryableError) || performance.now() + delayMs >= endsAt) throw error;
+      await sleep(delayMs, 0, { signal });
+    }
   }
 }
 

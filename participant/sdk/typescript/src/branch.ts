@@ -92,7 +92,9 @@ export class BranchState implements Branch {
     const { driver, database } = this.#pool;
     this.#scope.checkOpen();
     // Fail before the wait for a connection, since this transaction's callers may hold all of them.
-    let scripts = this.#scope.isRejected(database) ? await this.#scope.takeScripts(database) : undefined;
+    let scripts = this.#scope.isRejected(database)
+      ? await this.#scope.takeScripts(database, driver.engine)
+      : undefined;
     const wait = new PoolWait(this.#scope, this.#pool);
     // During an outage, other handlers hold the slots. That wait must cost a message no attempt either.
     const { isJob } = this.#scope;
@@ -111,7 +113,7 @@ export class BranchState implements Branch {
     try {
       if (isJob) await wait.acquireSlot();
       connection = await wait.checkOut(this);
-      scripts ??= await this.#scope.takeScripts(database);
+      scripts ??= await this.#scope.takeScripts(database, driver.engine);
       this.database = scripts.database;
       if (scripts.engine !== driver.engine && scripts.engine !== 'local') {
         if (driver.engine === 'sqlite') this.reject(sqliteMessage);

@@ -1,7 +1,7 @@
 /** Begins a transaction, commits it, and finds its outcome. */
 
 import { setTimeout as sleep } from 'node:timers/promises';
-import { type Agent, timeoutMs } from './agent.ts';
+import { type Agent, outageLimitMs, repeat, timeoutMs } from './agent.ts';
 import { ambient, findMisuse } from './ambient.ts';
 import {
   afterStep,
@@ -17,8 +17,6 @@ import { checkNoLocalTransaction } from './local-transactions.ts';
 import { type Ending, endGraceMs, type Opening, ScopeState } from './scope.ts';
 import { type Progress, Transaction } from './transaction.ts';
 
-/** How long `begin` and `retry` are repeated while no agent can serve them. */
-export const outageLimitMs = 10_000;
 const resolveLimitMs = 30_000;
 
 export interface TransactionOptions {
@@ -186,21 +184,6 @@ export async function resolve(agent: Agent, gtid: string): Promise<boolean> {
     return outcome === 'committed';
   } catch (error) {
     throw new InDoubtError(gtid, error);
-  }
-}
-
-/** Repeats a request to the agent, with exponential backoff, while its error is retryable. */
-export async function repeat<T>(send: () => Promise<T>, limitMs: number, signal?: AbortSignal): Promise<T> {
-  const endsAt = performance.now() + limitMs;
-  for (let boundMs = 20; ; boundMs = Math.min(2 * boundMs, 1_000)) {
-    signal?.throwIfAborted();
-    try {
-      return await send();
-    } catch (error) {
-      const delayMs = Math.random() * boundMs;
-      if (!(error instanceof RetryableError) || performance.now() + delayMs >= endsAt) throw error;
-      await sleep(delayMs, 0, { signal });
-    }
   }
 }
 

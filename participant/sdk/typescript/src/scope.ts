@@ -5,10 +5,11 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { type Agent, type Channel, type Request, timeoutMs } from './agent.ts';
 import { ambient, surroundingScope, withoutScope } from './ambient.ts';
 import { BranchState, type HookEvent } from './branch.ts';
-import { type Enlistable, type RegisteredPool, registrationOf } from './database.ts';
+import { type Engine, type Enlistable, type RegisteredPool, registrationOf } from './database.ts';
 import { ErrorReporter } from './error-reports.ts';
 import { AbortedError, DeadlineExceededError, inDoubtFromReply, UsageError } from './errors.ts';
 import { admitHooks } from './hooks.ts';
+import { LazyChannel } from './lazy-channel.ts';
 import { LockOrder } from './lock-order.ts';
 import {
   findUndone,
@@ -319,9 +320,11 @@ export class ScopeState {
   }
 
   /** Returns the scripts for a new branch, which must start them at once. */
-  async takeScripts(database: string | undefined): Promise<Scripts> {
+  async takeScripts(database: string | undefined, engine: Engine): Promise<Scripts> {
     this.checkOpen();
-    const scripts = this.#offerFor(database) ?? (await this.request<Scripts>({ op: 'branch', database }));
+    // Only the agent knows the engine by itself.
+    const request = { op: 'branch', database, ...(this.channel instanceof LazyChannel && { engine }) };
+    const scripts = this.#offerFor(database) ?? (await this.request<Scripts>(request));
     if (this.#startTimes.has(scripts.database)) {
       throw new UsageError(
         `this scope has enlisted another pool for the database \`${scripts.database}\`; use that one, ` +

@@ -1,7 +1,7 @@
 /** The interface for server frameworks. */
 
 import { STATUS_CODES } from 'node:http';
-import { type Agent, timeoutMs } from './agent.ts';
+import { type Agent, outageLimitMs, repeat, timeoutMs } from './agent.ts';
 import { ambient, withoutScope } from './ambient.ts';
 import {
   afterStep,
@@ -15,7 +15,8 @@ import {
   UsageError,
 } from './errors.ts';
 import { settleHooks } from './hooks.ts';
-import { commit, outageLimitMs, repeat } from './initiator.ts';
+import { commit } from './initiator.ts';
+import { LazyChannel } from './lazy-channel.ts';
 import { checkNoLocalTransaction } from './local-transactions.ts';
 import { concealError } from './public-errors.ts';
 import { type Ending, type Opening, ScopeState, type Thrown } from './scope.ts';
@@ -129,6 +130,12 @@ async function openScope(agent: Agent, call: IncomingCall): Promise<ScopeState> 
   const { traceparent, tracestate, [contextHeader]: transaction } = call.headers;
   const headers = { traceparent, tracestate, [contextHeader]: transaction, ...agent.traceHeaders() };
   const fields = { headers, route, mode, stale_reads: staleReads };
+  if (transaction === undefined && mode === 'read_only' && standIn() === undefined) {
+    const lazy = new LazyChannel(agent, fields, call.signal);
+    const scope = new ScopeState(agent, lazy, 'initiator', lazy.opening);
+    scope.isReadOnly = true;
+    return scope;
+  }
   const begins = transaction === undefined && (mode !== 'required' || standIn() !== undefined);
   const [channel, opening] = begins
     ? await repeat(

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use clap::Parser;
 use futures::FutureExt as _;
 use synod_processes::process::command;
-use synod_sdk_tests::{Adapter, Engine, Escape, World, deadlocks, rules};
+use synod_sdk_tests::{Adapter, Engine, Escape, World, deadlocks, lookups, rules};
 use tokio::process::Command;
 
 /// Checks that an adapter follows the SDK rules, with a temporary cluster, two agents and a database server.
@@ -31,8 +31,9 @@ struct Arguments {
     command: Vec<String>,
 }
 
-/// The case that restarts the agents, and therefore runs last.
+/// The cases that restart the agents, and therefore run last.
 const DEADLOCKS: &str = "deadlocks";
+const LOOKUPS: &str = "lookups";
 
 static ARGUMENTS: LazyLock<Arguments> = LazyLock::new(Arguments::parse);
 
@@ -47,7 +48,7 @@ async fn main() -> ExitCode {
     let mut world = World::start(adapter).await;
     let mut cases = rules::cases(&world);
     let mut names = Vec::from_iter(cases.iter().map(|(name, _)| name.clone()));
-    names.push(DEADLOCKS.to_owned());
+    names.extend([DEADLOCKS, LOOKUPS].map(str::to_owned));
     if let Some(unknown) = ARGUMENTS.cases.iter().find(|name| !names.contains(name)) {
         eprintln!("no case is named {unknown}; choose from: {}", names.join(" "));
         return ExitCode::FAILURE;
@@ -61,6 +62,10 @@ async fn main() -> ExitCode {
     if is_selected(DEADLOCKS) {
         let has_passed = passes(deadlocks::check(&mut world)).await;
         totals.record(&world, DEADLOCKS, has_passed);
+    }
+    if is_selected(LOOKUPS) {
+        let has_passed = passes(lookups::check(&mut world)).await;
+        totals.record(&world, LOOKUPS, has_passed);
     }
     println!("{} passed, {} failed", totals.passed_count, totals.failed_count);
     match totals.failed_count {

@@ -1,16 +1,20 @@
 """Connections to the agent. `participant/sdk/protocol.md` specifies what they carry."""
 
+import abc
 import hmac
 import io
 import json
+import random
 import secrets
 import ssl
+import time
 from collections import deque
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from ._errors import RetryableError, UsageError, from_reply, in_doubt_from_reply
+from ._errors import InDoubtError, RetryableError, UsageError, from_reply, in_doubt_from_reply
 from ._io import Endpoint, Runtime, Stream
 from ._settings import parse_addresses, variable
 from ._stand_in import stand_in
@@ -24,7 +28,14 @@ TIMEOUT = 5.0
 POLL_TIMEOUT = 10.0
 RECONNECT_DELAY = 0.25
 
+# How many seconds to keep repeating a request that no work has followed. The protocol prescribes these values.
+BEGIN_TIMEOUT = 10.0
+FIRST_BACKOFF = 0.02
+MAX_BACKOFF = 1.0
+
 MAX_IDLE_CHANNELS = 32
+
+DEFAULT_LOCK_TIMEOUT_MS = 5_000
 
 Reply = dict[str, Any]
 
@@ -33,7 +44,33 @@ class AgentLostError(RetryableError):
     """No reply arrived, so the request may or may not have been processed."""
 
 
-class Channel:
+class ScopeChannel(abc.ABC):
+    """Serves the requests of a scope."""
+
+    @abc.abstractmethod
+    async def exchange(self, op: str, timeout: float, /, **fields: Any) -> Reply:
+        """Return the reply, even if it is an error."""
+
+    @abc.abstractmethod
+    def close(self) -> None: ...
+
+    @abc.abstractmethod
+    def release(self, agent: Agent) -> None:
+        """Let another scope use the connection, after the reply to `end`."""
+
+    async def request(self, op: str, timeout: float, /, **fields: Any) -> Reply:
+        reply = await self.exchange(op, timeout, **fields)
+        if reply.get("error") == "in_doubt" and op in ("barrier", "resolve"):
+            raise in_doubt_from_reply(reply)
+        if "error" in reply:
+            raise from_reply(reply)
+        return reply
+
+    async def after_prepare(self, undone: Reply) -> None:  # noqa: B027
+        """Called when a scope's end scripts have run. The test mode has none, and commits a local transaction here."""
+
+
+class Channel(ScopeChannel):
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
         self._seq = 0
@@ -66,22 +103,17 @@ class Channel:
                 raise AgentLostError(f"lost the connection to the agent: {error!r}") from error
             raise
 
-    async def request(self, op: str, timeout: float, /, **fields: Any) -> Reply:
-        reply = await self.exchange(op, timeout, **fields)
-        if reply.get("error") == "in_doubt" and op in ("barrier", "resolve"):
-            raise in_doubt_from_reply(reply)
-        if "error" in reply:
-            raise from_reply(reply)
-        return reply
+    def close(self) -> None:
+        self.stream.close()
+
+    def release(self, agent: Agent) -> None:
+        agent.release(self)
 
     def stop_polling(self) -> None:
         """Interrupt the current or the next wait for a job. An `end` that asks for that job is still sent."""
         self._may_poll = False
         if self._is_polling:
             self.stream.close()
-
-    async def after_prepare(self, undone: Reply) -> None:
-        """Called when a scope's end scripts have run. The test mode has none, and commits a local transaction here."""
 
     async def _receive_bodies(self, messages: list[Reply], timeout: float) -> None:
         size = sum(message["body_bytes"] for message in messages)
@@ -116,6 +148,8 @@ class Agent:
         self._idle: deque[Channel] = deque()
         # Selects the address to try first.
         self._failure_count = 0
+        # The latest that an agent has reported.
+        self.lock_timeout_ms = DEFAULT_LOCK_TIMEOUT_MS
 
     @property
     def address(self) -> str:
@@ -130,7 +164,9 @@ class Agent:
             idle = self._take_idle()
             channel = idle or await self._connect()
             try:
-                return channel, await channel.request(op, timeout, **fields)
+                reply = await channel.request(op, timeout, **fields)
+                self.lock_timeout_ms = reply.get("lock_timeout_ms") or self.lock_timeout_ms
+                return channel, reply
             except AgentLostError:
                 self._failure_count += 1
                 self.close()
@@ -194,6 +230,20 @@ class Agent:
             if self._loaded_tls is None:
                 raise
         return self._loaded_tls
+
+
+async def repeat[T](agent: Agent, send: Callable[[], Awaitable[T]], ends_at: float) -> T:
+    """Repeat a request while no agent can serve it."""
+    backoff = FIRST_BACKOFF
+    while True:
+        try:
+            return await send()
+        except RetryableError, InDoubtError:
+            delay = random.uniform(0, backoff)
+            if time.monotonic() + delay >= ends_at:
+                raise
+        await agent.runtime.sleep(delay)
+        backoff = min(backoff * 2, MAX_BACKOFF)
 
 
 async def _handshake(channel: Channel, token: str | None) -> None:

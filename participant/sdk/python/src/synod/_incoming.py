@@ -34,6 +34,7 @@ from ._errors import (
 from ._hooks import SHUTDOWN_TIMEOUT, run_hooks_after_commit, waiting_calls
 from ._initiator import Initiator, commit
 from ._io import Asyncio
+from ._lazy_channel import LazyChannel
 from ._opening import check_opening
 from ._outcome import Outcome
 from ._scope import Scope
@@ -243,7 +244,7 @@ class IncomingRequest:
                 yield
         finally:
             if self.is_pending and self._scope:
-                self._scope.channel.stream.close()
+                self._scope.channel.close()
                 waiting_calls.discard(self._scope)
             if self._scope and self._scope.kind == "initiator":
                 self._scope.progress.finish()
@@ -371,6 +372,10 @@ class IncomingRequest:
     async def _open_scope(self, agent: Agent, options: JoinOptions) -> Scope:
         headers = {**self._headers, **trace_headers()}
         fields: dict[str, Any] = {"mode": options.mode, "stale_reads": options.stale_reads}
+        if not self.carries_transaction and options.mode == "read_only" and not stand_in():
+            await check_opening(agent.runtime)
+            lazy = LazyChannel(agent, route=self.route, headers=headers, **fields)
+            return Scope(agent, lazy, "initiator", lazy.opening)
         if not self.carries_transaction and (options.mode != "required" or stand_in()):
             return await Initiator(agent).begin(headers, **fields)
         await check_opening(agent.runtime)

@@ -1,12 +1,11 @@
 """Begins and commits global transactions, and repeats their work when the agent says so."""
 
 import contextlib
-import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseconds
+from ._agent import BEGIN_TIMEOUT, TIMEOUT, Agent, AgentLostError, Channel, Reply, repeat, to_milliseconds
 from ._context import in_scope, incoming, require
 from ._enlistment import logger
 from ._errors import AbortedError, InDoubtError, RetryableError, SynodError, UsageError, after_step, from_reply
@@ -16,11 +15,8 @@ from ._outcome import Progress
 from ._scope import END_GRACE, Scope
 from ._tracing import trace_headers
 
-# How many seconds to keep repeating a request that no work has followed. The protocol prescribes these values.
-BEGIN_TIMEOUT = 10.0
+# How many seconds to keep repeating `resolve`. The protocol prescribes this value.
 RESOLVE_TIMEOUT = 30.0
-FIRST_BACKOFF = 0.02
-MAX_BACKOFF = 1.0
 
 
 class Initiator:
@@ -148,7 +144,7 @@ class Initiator:
         ends_at = time.monotonic() + BEGIN_TIMEOUT
         if self._timeout is not None:
             ends_at = min(ends_at, self._began_at + self._timeout)
-        return await _repeat(self._agent, send, ends_at)
+        return await repeat(self._agent, send, ends_at)
 
 
 @contextlib.asynccontextmanager
@@ -221,21 +217,8 @@ async def _decide(scope: Scope) -> None:
 async def resolve(agent: Agent, gtid: str) -> bool:
     ends_at = time.monotonic() + RESOLVE_TIMEOUT
     try:
-        channel, reply = await _repeat(agent, lambda: agent.open("resolve", END_GRACE, gtid=gtid), ends_at)
+        channel, reply = await repeat(agent, lambda: agent.open("resolve", END_GRACE, gtid=gtid), ends_at)
     except SynodError as error:
         raise InDoubtError(f"{gtid} may have committed: {error}", gtid) from error
     agent.release(channel)
     return bool(reply["outcome"] == "committed")
-
-
-async def _repeat[T](agent: Agent, send: Callable[[], Awaitable[T]], ends_at: float) -> T:
-    backoff = FIRST_BACKOFF
-    while True:
-        try:
-            return await send()
-        except RetryableError, InDoubtError:
-            delay = random.uniform(0, backoff)
-            if time.monotonic() + delay >= ends_at:
-                raise
-        await agent.runtime.sleep(delay)
-        backoff = min(backoff * 2, MAX_BACKOFF)

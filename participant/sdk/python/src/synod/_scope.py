@@ -8,7 +8,7 @@ import weakref
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any, Literal, NoReturn
 
-from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseconds
+from ._agent import TIMEOUT, Agent, AgentLostError, Reply, ScopeChannel, to_milliseconds
 from ._context import Membership, membership, setting, suspended
 from ._database import Branch, Database, Hook, outside, registered_databases
 from ._enlistment import Enlistment, logger
@@ -25,6 +25,7 @@ from ._errors import (
 )
 from ._hooks import waiting_calls
 from ._io import Asyncio
+from ._lazy_channel import LazyChannel
 from ._outcome import Progress
 from ._pool_wait import Connect, PoolWait
 from ._savepoints import Effect, SavepointLog
@@ -46,7 +47,7 @@ class Scope:
     def __init__(
         self,
         agent: Agent,
-        channel: Channel,
+        channel: ScopeChannel,
         kind: Kind,
         opening: Reply,
         *,
@@ -313,7 +314,7 @@ class Scope:
 
     async def _begin(self, database: Database[Any], enlistment: Enlistment, scripts: Reply | None) -> None:
         try:
-            scripts = scripts or await self._take_scripts(database)
+            scripts = scripts or await self._take_scripts(database, enlistment.branch.engine)
             enlistment.database = scripts["database"]
             enlistment.branch._database = database
             if scripts["engine"] != enlistment.branch.engine:
@@ -325,9 +326,11 @@ class Scope:
             raise
         self._enlisted[database] = enlistment
 
-    async def _take_scripts(self, database: Database[Any]) -> Reply:
+    async def _take_scripts(self, database: Database[Any], engine: str | None = None) -> Reply:
+        # Only the agent knows the engine by itself.
+        fields = {"engine": engine} if isinstance(self.channel, LazyChannel) else {}
         async with self._request_lock:
-            scripts = self._offer_for(database) or await self._send("branch", database=database.name)
+            scripts = self._offer_for(database) or await self._send("branch", database=database.name, **fields)
             self.check_open()
             self._record_branch(scripts["database"])
             return scripts
@@ -496,7 +499,7 @@ class Scope:
         self.ran_step = reply.get("ran_step", self.ran_step)
         self._owns_channel = False
         if not self._is_job:
-            self.agent.release(self.channel)
+            self.channel.release(self.agent)
         return reply
 
     async def abandon(self) -> None:
@@ -506,13 +509,13 @@ class Scope:
         async with self._request_lock:
             with contextlib.suppress(AgentLostError):
                 await self.channel.exchange("end", TIMEOUT, error=error, branches=self._branch_reports)
-            self.channel.stream.close()
+            self.channel.close()
         for enlistment in list(self._enlisted.values()):
             await enlistment.abandon()
 
     def disconnect(self) -> None:
         if self._owns_channel:
-            self.channel.stream.close()
+            self.channel.close()
 
     async def fail(self, error: BaseException) -> BaseException:
         """End the scope with an error, and return the one to raise."""

@@ -15,6 +15,7 @@ import java.util.HexFormat;
 import java.util.List;
 import java.util.UUID;
 import java.util.concurrent.LinkedBlockingDeque;
+import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.Supplier;
 import javax.crypto.Mac;
 import javax.crypto.spec.SecretKeySpec;
@@ -28,12 +29,20 @@ final class Agent {
     private static final int MAX_IDLE_CHANNELS = 32;
     private static final long RESOLVE_TIMEOUT_MS = 30_000;
     private static final long RESOLVE_DELAY_MS = 100;
+    private static final long DEFAULT_LOCK_TIMEOUT_MS = 5_000;
+
+    // The backoff for requests that no work has followed; see "Retries" in the protocol.
+    static final long UNREACHABLE_LIMIT_MS = 10_000;
+    private static final long FIRST_DELAY_MS = 20;
+    private static final long MAX_DELAY_MS = 1_000;
 
     private final List<AgentAddress> addresses;
     private final Supplier<SSLContext> tls;
     private final LinkedBlockingDeque<Channel> idle = new LinkedBlockingDeque<>(MAX_IDLE_CHANNELS);
     /** Selects the address to try first. A lost update only repeats a failover. */
     private volatile int first;
+    /** The latest that an agent has reported. */
+    volatile long lockTimeoutMs = DEFAULT_LOCK_TIMEOUT_MS;
 
     record Opening(Channel channel, Reply reply) {}
 
@@ -52,7 +61,11 @@ final class Agent {
             Channel reused = StandIn.current() == null ? idle.pollFirst() : null;
             Channel channel = reused == null ? connect() : reused;
             try {
-                return new Opening(channel, channel.request(request, waitMs));
+                Reply reply = channel.request(request, waitMs);
+                if (reply.has("lock_timeout_ms") && channel instanceof RemoteChannel) {
+                    lockTimeoutMs = reply.get("lock_timeout_ms").asLong();
+                }
+                return new Opening(channel, reply);
             } catch (AgentLostException lost) {
                 first = (first + 1) % addresses.size();
                 close();
@@ -60,6 +73,19 @@ final class Agent {
             } catch (RuntimeException error) {
                 channel.close();
                 throw error;
+            }
+        }
+    }
+
+    /** Repeats {@link #open} for up to {@code patienceMs}, while no agent can serve the request. */
+    Opening openWithBackoff(Supplier<Request> request, long patienceMs) {
+        long firstSentAtNs = System.nanoTime();
+        for (long maxDelayMs = FIRST_DELAY_MS; ; maxDelayMs = Math.min(2 * maxDelayMs, MAX_DELAY_MS)) {
+            try {
+                return open(request.get(), Channel.TIMEOUT_MS);
+            } catch (RetryableException error) {
+                long delayMs = ThreadLocalRandom.current().nextLong(maxDelayMs);
+                if (Timers.elapsedMs(firstSentAtNs) + delayMs >= patienceMs || !Timers.sleep(delayMs)) throw error;
             }
         }
     }
@@ -72,7 +98,7 @@ final class Agent {
     }
 
     void release(Channel channel) {
-        if (channel instanceof StandInChannel || !idle.offerFirst(channel)) channel.close();
+        if (!(channel instanceof RemoteChannel) || !idle.offerFirst(channel)) channel.close();
     }
 
     void close() {

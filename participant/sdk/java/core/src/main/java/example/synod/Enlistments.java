@@ -62,7 +62,7 @@ final class Enlistments {
             boolean haveOffersExpired = hasCalled || Timers.elapsedMs(openedAtNs) >= OFFER_LIFETIME_MS;
             Reply scripts = isOffered && !haveOffersExpired
                     ? offers.get(name)
-                    : scope.request(new Request("branch").with("database", branch.pool.database));
+                    : scope.request(scope.branchRequest(branch.pool));
             byDatabase.put(name, new Enlistment(branch, TimeUnit.NANOSECONDS.toMicros(System.nanoTime() - openedAtNs)));
             return scripts;
         });

@@ -1,16 +1,10 @@
 package example.synod;
 
 import java.util.HashMap;
-import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.Supplier;
 
 /** Runs the attempts of one transaction. The agent decides whether and when the work is repeated. */
 final class Initiator {
-    // The backoff for requests that no work has followed; see "Retries" in the protocol.
-    private static final long UNREACHABLE_LIMIT_MS = 10_000;
-    private static final long FIRST_DELAY_MS = 20;
-    private static final long MAX_DELAY_MS = 1_000;
-
     private final Synod synod;
     private final TransactionOptions options;
     private final long beganAtNs = System.nanoTime();
@@ -40,7 +34,9 @@ final class Initiator {
 
     /** Opens the scope of an attempt. Only a route that was called without a transaction has another mode than required. */
     void begin(Scope scope, JoinMode mode) {
-        scope.open(() -> sendWithBackoff(() -> mode.addTo(beginRequest(scope))));
+        Supplier<Request> request = () -> mode.addTo(beginRequest(scope));
+        boolean opensLazily = mode.isReadOnly() && StandIn.current() == null;
+        scope.open(() -> opensLazily ? LazyChannel.open(synod.agent, request.get()) : sendWithBackoff(request));
         adopt(scope);
     }
 
@@ -95,19 +91,9 @@ final class Initiator {
     }
 
     private Agent.Opening sendWithBackoff(Supplier<Request> request) {
-        long firstSentAtNs = System.nanoTime();
-        for (long maxDelayMs = FIRST_DELAY_MS; ; maxDelayMs = Math.min(2 * maxDelayMs, MAX_DELAY_MS)) {
-            try {
-                return synod.agent.open(request.get(), Channel.TIMEOUT_MS);
-            } catch (RetryableException error) {
-                long delayMs = ThreadLocalRandom.current().nextLong(maxDelayMs);
-                boolean exceedsLimit = Timers.elapsedMs(firstSentAtNs) + delayMs >= UNREACHABLE_LIMIT_MS;
-                boolean exceedsTimeout = options.timeout() != null
-                        && Timers.elapsedMs(beganAtNs) + delayMs
-                                >= options.timeout().toMillis();
-                if (exceedsLimit || exceedsTimeout || !Timers.sleep(delayMs)) throw error;
-            }
-        }
+        long untilTimeoutMs =
+                options.timeout() == null ? Long.MAX_VALUE : options.timeout().toMillis() - Timers.elapsedMs(beganAtNs);
+        return synod.agent.openWithBackoff(request, Math.min(Agent.UNREACHABLE_LIMIT_MS, untilTimeoutMs));
     }
 
     private Request beginRequest(Scope scope) {

@@ -39,7 +39,8 @@ public final class RegisteredPool implements DataSource, Closeable {
     /** Whether the user has enabled multi-statement strings on MySQL. Null until the first branch has probed that. */
     volatile Boolean allowsMultiStatements;
 
-    private volatile boolean hasCheckedDriver;
+    /** The protocol's name for the kind of server. Null until {@link #checkDriver} has succeeded. */
+    volatile String engine;
 
     RegisteredPool(ConnectionPool adapter, String database) {
         this.adapter = adapter;
@@ -157,7 +158,7 @@ public final class RegisteredPool implements DataSource, Closeable {
      * later.
      */
     void checkDriver(Connection connection) throws SQLException {
-        if (hasCheckedDriver) return;
+        if (engine != null) return;
         DatabaseMetaData metadata = connection.getMetaData();
         String product = metadata.getDatabaseProductName();
         if (!Set.of("PostgreSQL", "MySQL", "MariaDB").contains(product)) {
@@ -166,7 +167,7 @@ public final class RegisteredPool implements DataSource, Closeable {
         if (String.valueOf(metadata.getURL()).contains("transactionReplay=true")) {
             throw new UsageException("the driver option transactionReplay can apply a transaction twice; turn it off");
         }
-        hasCheckedDriver = true;
+        engine = product.equals("PostgreSQL") ? "postgres" : "mysql";
     }
 
     /** Closes the original pool. */
