@@ -21,6 +21,7 @@ mod locks;
 mod messages;
 mod outbox;
 mod purchases;
+mod read_only_route;
 mod results;
 mod sdk;
 mod sdk_setup;

@@ -70,6 +70,9 @@ pub(crate) struct SdkArgs {
     /// The shell command of the consumer
     #[arg(long, value_name = "COMMAND")]
     consumer: Option<String>,
+    /// The shell command of the program in tests/sdk/go/lookup
+    #[arg(long, value_name = "COMMAND")]
+    lookup: Option<String>,
     /// The database servers
     #[arg(
         long = "server",
@@ -136,6 +139,9 @@ struct SdkReport<'a> {
 pub(crate) async fn compare(args: &SdkArgs) -> Result<(), ComparisonError> {
     let (current, older) = Build::start_current_and_older(&args.paths).await?;
     let mut summary = Map::new();
+    if let Some(command) = &args.lookup {
+        crate::read_only_route::measure(&current, command, &mut summary).await?;
+    }
     for &kind in &args.servers {
         if kind == ServerKind::Postgres || !args.loads.is_empty() {
             measure(args, kind, &current, older.as_ref(), &mut summary).await?;
