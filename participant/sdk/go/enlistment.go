@@ -86,6 +86,9 @@ func (e *enlistment) runStatement(ctx context.Context, query string, execute fun
 func (e *enlistment) recordStatement(query string) error {
 	s := e.scope
 	e.noteStatement()
+	if s.isReadOnly {
+		return nil
+	}
 	if e.hasWritten && unlockCall.MatchString(query) {
 		return errEarlyUnlock
 	}

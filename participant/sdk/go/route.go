@@ -118,7 +118,9 @@ func (c *Client) openRoute(ctx context.Context, method string, route Route, head
 	_, hasContext := headers[ContextHeader]
 	if !hasContext && route.Mode.isReadOnly() && !standin.IsOn() {
 		ch, opening := c.openLazily(route.addTo(request{"op": "begin", "headers": headers}))
-		return c.newScope(ctx, initiatorScope, ch, opening), nil
+		s := c.newScope(ctx, initiatorScope, ch, opening)
+		s.isReadOnly = true
+		return s, nil
 	}
 	if !hasContext && (route.Mode != Required || standin.IsOn()) {
 		txn := &initiator{client: c, route: route, standsForCaller: route.Mode == Required, startedAt: time.Now()}

@@ -31,7 +31,7 @@ type scope struct {
 	kind   scopeKind
 	// Only an initiator and a callee have one.
 	gtid string
-	// Set for a callee on a read-only route.
+	// Set on a read-only route, whose database rejects writes.
 	isReadOnly bool
 	// Set if the channel is a worker's, which keeps it after the scope.
 	isJob bool
