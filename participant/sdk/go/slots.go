@@ -20,7 +20,7 @@ const (
 	maxReportedHolders = 64
 	// How many more grants than waiters are remembered, so that the wait of a burst can be estimated.
 	spareGrantTimes = 1024
-	// A queue is standing once it has admitted this many scopes without becoming empty.
+	// A queue is flooded once it has admitted this many scopes without becoming empty, and has served at most half of them.
 	maxBurstSize = 200
 	// The fraction of its time limit for which a transaction may have to wait, during a burst and in a standing queue.
 	burstWaitDivisor    = 4
@@ -38,6 +38,8 @@ type slotQueue struct {
 	arrivalCount uint64
 	// When the queue last became non-empty, followed by the time of each grant since then.
 	progress []time.Time
+	// Whether the queue has outgrown a burst since it was last empty.
+	isFlooded bool
 	// Nil unless a waiter has asked for [slotQueue.stalled].
 	stall chan struct{}
 	// See [slotQueue.reserveForCallees].
@@ -74,6 +76,7 @@ func (q *slotQueue) enqueue(s *scope, limit int, now time.Time) *slotRequest {
 	q.grant(limit, now)
 	if len(q.waiters) == 0 {
 		q.progress = append(q.progress[:0], now)
+		q.isFlooded = false
 	}
 	q.arrivalCount++
 	waiter.arrival = q.arrivalCount
@@ -81,6 +84,9 @@ func (q *slotQueue) enqueue(s *scope, limit int, now time.Time) *slotRequest {
 		return nil
 	}
 	q.waiters.insert(waiter)
+	if grantCount := len(q.progress) - 1; grantCount+len(q.waiters) >= maxBurstSize && len(q.waiters) >= grantCount {
+		q.isFlooded = true
+	}
 	if s.origin.suspended != nil {
 		q.outsiders.insert(waiter)
 	}
@@ -170,8 +176,7 @@ func (q *slotQueue) isOverloadedFor(waiter *slotRequest, limit int, now time.Tim
 
 // tolerableWait is shorter once the queue is too large or too old for a burst, as in CoDel.
 func (q *slotQueue) tolerableWait(timeLimit time.Duration, now time.Time) time.Duration {
-	admittedCount := len(q.progress) - 1 + len(q.waiters)
-	if isStanding := admittedCount >= maxBurstSize || now.Sub(q.progress[0]) > timeLimit; isStanding {
+	if isStanding := q.isFlooded || now.Sub(q.progress[0]) > timeLimit; isStanding {
 		return timeLimit / standingWaitDivisor
 	}
 	return timeLimit / burstWaitDivisor

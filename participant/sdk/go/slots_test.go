@@ -83,6 +83,25 @@ func TestQueueIsStandingFromIts200thScopeUntilItIsEmpty(t *testing.T) {
 	}
 }
 
+func TestBurstThatIsDrainingDoesNotBecomeAStandingQueue(t *testing.T) {
+	var queue slotQueue
+	var admitted []*slotRequest
+	for range 150 {
+		admitted = append(admitted, queue.enqueue(transactionAt(0), 2, time.UnixMilli(0)))
+	}
+	for nowMS := int64(10); nowMS < 1000; nowMS += 10 {
+		now := time.UnixMilli(nowMS)
+		for _, holder := range admitted[:2] {
+			queue.release(holder.scope, 2, now)
+		}
+		request := queue.enqueue(transactionAt(nowMS), 2, now)
+		if request == nil {
+			t.Fatalf("a transaction was rejected after %d ms", nowMS)
+		}
+		admitted = append(admitted[2:], request)
+	}
+}
+
 func TestOnlyTheYoungestTransactionsAreReportedAsHolders(t *testing.T) {
 	var queue slotQueue
 	var gtids []string

@@ -27,8 +27,8 @@ const BURST_WAIT_DIVISOR: u32 = 4;
 /// The same for a standing queue.
 const STANDING_WAIT_DIVISOR: u32 = 20;
 
-/// A queue is standing once it has admitted this many requests without becoming empty. Time alone could not tell an overload
-/// from a burst that arrives slowly, until the queue held seconds of work.
+/// A queue is flooded once it has admitted this many requests without becoming empty, and has served at most half of them. Time
+/// alone could not tell an overload from a burst that arrives slowly, until the queue held seconds of work.
 const MAX_BURST_SIZE: usize = 200;
 
 /// Number of grants that are remembered beyond one per waiter, so that the estimate survives a burst.
@@ -42,6 +42,8 @@ pub struct SlotQueue<T> {
     waiters: BTreeMap<SlotTicket, T>,
     /// When the queue last became non-empty, followed by the time of each grant since.
     grant_times: VecDeque<Timestamp>,
+    /// Whether the queue has outgrown a burst since it was last empty. See [`MAX_BURST_SIZE`].
+    is_flooded: bool,
     ticket_count: u64,
     /// See [`reserve_for_callees`](Self::reserve_for_callees).
     reserved_until: Timestamp,
@@ -72,6 +74,7 @@ impl<T> SlotQueue<T> {
             holders: BTreeMap::new(),
             waiters: BTreeMap::new(),
             grant_times: VecDeque::new(),
+            is_flooded: false,
             ticket_count: 0,
             reserved_until: Timestamp(0),
         }
@@ -130,8 +133,11 @@ impl<T> SlotQueue<T> {
         if self.waiters.is_empty() {
             self.grant_times.clear();
             self.grant_times.push_back(now);
+            self.is_flooded = false;
         }
         self.waiters.insert(ticket, value);
+        let (grant_count, waiter_count) = (self.grant_times.len() - 1, self.waiters.len());
+        self.is_flooded |= grant_count + waiter_count >= MAX_BURST_SIZE && waiter_count >= grant_count;
     }
 
     /// Gives up a slot or a place in the queue. Returns the waiter that now holds the slot, if any.
@@ -196,8 +202,7 @@ impl<T> SlotQueue<T> {
 
     /// Returns whether the queue, which must have waiters, is too large or too old for a burst.
     fn is_standing(&self, now: Timestamp, time_limit: Duration) -> bool {
-        let admitted_count = self.grant_times.len() - 1 + self.waiters.len();
-        admitted_count >= MAX_BURST_SIZE || now.duration_since(self.grant_times[0]) > time_limit
+        self.is_flooded || now.duration_since(self.grant_times[0]) > time_limit
     }
 
     fn admits_initiator(&self, now: Timestamp) -> bool {

@@ -97,6 +97,21 @@ fn queue_is_standing_from_its_200th_request_until_it_is_empty() {
 }
 
 #[test]
+fn burst_that_is_draining_does_not_become_a_standing_queue() {
+    let mut queue = SlotQueue::new(1);
+    for _ in 0..150 {
+        request(&mut queue, 0, 0);
+    }
+    for now_ms in (10..1_200).step_by(10) {
+        release(&mut queue, now_ms);
+        release(&mut queue, now_ms);
+        let new = ticket(&mut queue, now_ms);
+        assert!(!queue.is_overloaded(at(now_ms), new, TIME_LIMIT), "{now_ms}");
+        queue.request(at(now_ms), new, now_ms);
+    }
+}
+
+#[test]
 fn expected_wait_includes_one_whole_turn_per_waiter_ahead() {
     let mut queue = SlotQueue::new(1);
     for began_at_ms in 1..=4 {

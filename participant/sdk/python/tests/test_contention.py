@@ -104,6 +104,18 @@ def test_queue_is_standing_from_its_200th_scope_until_it_is_empty() -> None:
             slot.release()
 
 
+def test_burst_that_is_draining_does_not_become_a_standing_queue() -> None:
+    now = 0.0
+    slots = Slots(2, clock=lambda: now)
+    admitted = [enqueue(slots, 0) for _ in range(150)]
+    for ms in range(10, 1000, 10):
+        now = ms / 1000
+        admitted.pop(0).release()
+        admitted.pop(0).release()
+        admitted.append(enqueue(slots, ms))
+        assert admitted[-1] is not None
+
+
 def test_only_the_youngest_transactions_are_reported_as_holders():
     slots = Slots(200)
     for ms in range(70):

@@ -12,7 +12,7 @@ const maxReportedHolders = 64;
 /** How many more grants than waiters are remembered, so that the wait of a burst can be estimated. */
 const spareGrantTimes = 1024;
 
-/** A queue is standing once it has admitted this many scopes without becoming empty. */
+/** A queue is flooded once it has admitted this many scopes without becoming empty, and has served at most half of them. */
 const maxBurstSize = 200;
 
 /** The fraction of its time limit for which a transaction may have to wait, during a burst and in a standing queue. */
@@ -52,6 +52,8 @@ export class SlotQueue {
   #arrivalCount = 0;
   /** When the queue last became non-empty, followed by the time of each grant since then. */
   #progress: number[] = [];
+  /** Whether the queue has outgrown a burst since it was last empty. */
+  #isFlooded = false;
   /** The waiters that want to learn of a stall. They share one timer, so a queue that moves does not wake them. */
   readonly #watchers = new Set<SlotRequest>();
   #stallTimer: NodeJS.Timeout | undefined;
@@ -65,9 +67,14 @@ export class SlotQueue {
   /** Requests a slot. Returns nothing if the pool is overloaded, given how long the scope can wait. */
   enqueue(owner: SlotOwner, maxWaitMs: number): SlotRequest | undefined {
     const request = { owner, age: ageOf(owner), arrival: ++this.#arrivalCount, isGranted: false };
-    if (this.#waiters.length === 0) this.#progress = [this.#now()];
+    if (this.#waiters.length === 0) {
+      this.#progress = [this.#now()];
+      this.#isFlooded = false;
+    }
     if (owner.gtid && this.#isOverloadedFor(request, maxWaitMs)) return undefined;
     insert(this.#waiters, request);
+    const [grantCount, waiterCount] = [this.#progress.length - 1, this.#waiters.length];
+    this.#isFlooded ||= grantCount + waiterCount >= maxBurstSize && waiterCount >= grantCount;
     if (owner.parent) insert(this.#outsiders, request);
     this.#grant();
     return request;
@@ -137,9 +144,8 @@ export class SlotQueue {
 
   /** Returns a shorter time once the queue is too large or too old for a burst, as in CoDel. */
   #tolerableWaitMs(maxWaitMs: number): number {
-    const grantCount = this.#progress.length - 1;
-    const admittedCount = grantCount + this.#waiters.length;
-    const isStanding = admittedCount >= maxBurstSize || this.#msSinceGrant(grantCount) > maxWaitMs;
+    const ageMs = this.#msSinceGrant(this.#progress.length - 1);
+    const isStanding = this.#isFlooded || ageMs > maxWaitMs;
     return maxWaitMs / (isStanding ? standingWaitDivisor : burstWaitDivisor);
   }
 

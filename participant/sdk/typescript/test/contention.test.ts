@@ -98,6 +98,17 @@ test('a queue is standing from its 200th scope until it is empty', () => {
   }
 });
 
+test('a burst that is draining does not become a standing queue', () => {
+  let nowMs = 0;
+  const queue = new SlotQueue({ maxConnections: 2 }, () => nowMs);
+  const enqueue = () => queue.enqueue(transactionAt(nowMs), 4_000) ?? assert.fail(`rejected at ${nowMs} ms`);
+  const admitted = Array.from({ length: 150 }, enqueue);
+  for (nowMs = 10; nowMs < 1_000; nowMs += 10) {
+    for (const holder of admitted.splice(0, 2)) queue.release(holder.owner);
+    admitted.push(enqueue());
+  }
+});
+
 test('only the youngest transactions are reported as holders', () => {
   const queue = new SlotQueue({ maxConnections: Infinity });
   const times = [...Array(70).keys()];

@@ -19,7 +19,7 @@ RESERVATION_TIME = 5.0
 MAX_REPORTED_HOLDERS = 64
 # How many more grants than waiters are remembered, so that the wait of a burst can be estimated.
 SPARE_GRANT_TIMES = 1024
-# A queue is standing once it has admitted this many scopes without becoming empty.
+# A queue is flooded once it has admitted this many scopes without becoming empty, and has served at most half of them.
 MAX_BURST_SIZE = 200
 # The fraction of its time limit for which a transaction may have to wait, during a burst and in a standing queue.
 BURST_WAIT_DIVISOR = 4
@@ -70,6 +70,8 @@ class Slots:
         self._waiting: list[Slot] = []
         # When the queue last became non-empty, followed by the time of each grant since then.
         self._progress: deque[float] = deque()
+        # Whether the queue has outgrown a burst since it was last empty.
+        self._is_flooded = False
         # The waiters that want to learn of a stall. Only the first watches the clock, and it wakes the next when it
         # leaves. Otherwise a long queue would wake all of them 40 times a second.
         self._watchers: OrderedDict[Slot, None] = OrderedDict()
@@ -80,6 +82,7 @@ class Slots:
         with self._lock:
             if not self._waiting:
                 self._progress = deque([self._clock()])
+                self._is_flooded = False
             index = bisect.bisect(self._waiting, slot.rank, key=_rank)
             ahead_count = index
             if not slot.yields_to_callees and not self._admits_initiator():
@@ -87,6 +90,8 @@ class Slots:
             if slot.gtid and self._is_overloaded(ahead_count, max_wait):
                 return False
             self._waiting.insert(index, slot)
+            grant_count, waiter_count = len(self._progress) - 1, len(self._waiting)
+            self._is_flooded |= grant_count + waiter_count >= MAX_BURST_SIZE and waiter_count >= grant_count
             self._grant()
             return True
 
@@ -140,8 +145,7 @@ class Slots:
 
     def _tolerable_wait(self, max_wait: float) -> float:
         """Return a shorter time once the queue is too large or too old for a burst, as in CoDel."""
-        admitted_count = len(self._progress) - 1 + len(self._waiting)
-        is_standing = admitted_count >= MAX_BURST_SIZE or self._clock() - self._progress[0] > max_wait
+        is_standing = self._is_flooded or self._clock() - self._progress[0] > max_wait
         return max_wait / (STANDING_WAIT_DIVISOR if is_standing else BURST_WAIT_DIVISOR)
 
     def _grant(self) -> None:

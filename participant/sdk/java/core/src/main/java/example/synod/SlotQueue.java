@@ -26,7 +26,10 @@ final class SlotQueue {
     private static final int MAX_REPORTED_HOLDERS = 64;
     /** How many more grants than waiters are remembered, so that the wait of a burst can be estimated. */
     private static final int SPARE_GRANT_TIMES = 1024;
-    /** A queue is standing once it has admitted this many scopes without becoming empty. */
+    /**
+     * A queue is flooded once it has admitted this many scopes without becoming empty, and has served at most half of
+     * them.
+     */
     private static final int MAX_BURST_SIZE = 200;
     /** The fraction of its time limit for which a transaction may have to wait during a burst. */
     private static final int BURST_WAIT_DIVISOR = 4;
@@ -74,6 +77,8 @@ final class SlotQueue {
     private final Set<Slot> watchers = new LinkedHashSet<>();
 
     private long arrivalCount;
+    /** Whether the queue has outgrown a burst since it was last empty. */
+    private boolean isFlooded;
     /** See {@link #reserveForCallees}. */
     private long reservedUntilNs;
 
@@ -95,11 +100,14 @@ final class SlotQueue {
             if (waiters.isEmpty()) {
                 progressNs.clear();
                 progressNs.add(clockNs.getAsLong());
+                isFlooded = false;
             }
             Slot slot = new Slot(gtid, isInitiator, beganAtMs);
             int index = -Collections.binarySearch(waiters, slot, OLDEST_FIRST) - 1;
             if (gtid != null && isOverloaded(countAhead(slot, waiters.subList(0, index)), maxWaitMs)) return null;
             waiters.add(index, slot);
+            int grantCount = progressNs.size() - 1;
+            isFlooded |= grantCount + waiters.size() >= MAX_BURST_SIZE && waiters.size() >= grantCount;
             grant();
             return slot;
         } finally {
@@ -191,9 +199,8 @@ final class SlotQueue {
 
     /** Returns a shorter time once the queue is too large or too old for a burst, as in CoDel. */
     private long tolerableWaitNs(long maxWaitNs) {
-        int grantCount = progressNs.size() - 1;
-        int admittedCount = grantCount + waiters.size();
-        boolean isStanding = admittedCount >= MAX_BURST_SIZE || nsSinceGrant(grantCount) > maxWaitNs;
+        long ageNs = nsSinceGrant(progressNs.size() - 1);
+        boolean isStanding = isFlooded || ageNs > maxWaitNs;
         return maxWaitNs / (isStanding ? STANDING_WAIT_DIVISOR : BURST_WAIT_DIVISOR);
     }
 

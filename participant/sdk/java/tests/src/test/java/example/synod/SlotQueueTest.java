@@ -65,6 +65,18 @@ class SlotQueueTest {
     }
 
     @Test
+    void burstThatIsDrainingDoesNotBecomeAStandingQueue() {
+        List<Slot> admitted = new ArrayList<>();
+        for (int count = 0; count < 150; count++) admitted.add(transactionAt(0));
+        for (nowMs = 10; nowMs < 1_000; nowMs += 10) {
+            queue.release(admitted.removeFirst());
+            queue.release(admitted.removeFirst());
+            admitted.add(transactionAt((int) nowMs));
+            assertThat(admitted.getLast()).isNotNull();
+        }
+    }
+
+    @Test
     void onlyTheYoungestTransactionsAreReportedAsHolders() {
         queue = new SlotQueue(200, () -> 0);
         for (int ms = 0; ms < 70; ms++) {
