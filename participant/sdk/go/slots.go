@@ -20,6 +20,11 @@ const (
 	maxReportedHolders = 64
 	// How many more grants than waiters are remembered, so that the wait of a burst can be estimated.
 	spareGrantTimes = 1024
+	// A queue is flooded once it has admitted this many scopes without becoming empty, and has served at most half of them.
+	maxBurstSize = 200
+	// The fraction of its time limit for which a transaction may have to wait, during a burst and in a standing queue.
+	burstWaitDivisor    = 4
+	standingWaitDivisor = 20
 )
 
 // slotQueue grants slots, each of which is the right to one of a pool's connections. Its methods take the pool's current
@@ -33,6 +38,8 @@ type slotQueue struct {
 	arrivalCount uint64
 	// When the queue last became non-empty, followed by the time of each grant since then.
 	progress []time.Time
+	// Whether the queue has outgrown a burst since it was last empty.
+	isFlooded bool
 	// Nil unless a waiter has asked for [slotQueue.stalled].
 	stall chan struct{}
 	// See [slotQueue.reserveForCallees].
@@ -69,6 +76,7 @@ func (q *slotQueue) enqueue(s *scope, limit int, now time.Time) *slotRequest {
 	q.grant(limit, now)
 	if len(q.waiters) == 0 {
 		q.progress = append(q.progress[:0], now)
+		q.isFlooded = false
 	}
 	q.arrivalCount++
 	waiter.arrival = q.arrivalCount
@@ -76,6 +84,9 @@ func (q *slotQueue) enqueue(s *scope, limit int, now time.Time) *slotRequest {
 		return nil
 	}
 	q.waiters.insert(waiter)
+	if grantCount := len(q.progress) - 1; grantCount+len(q.waiters) >= maxBurstSize && len(q.waiters) >= grantCount {
+		q.isFlooded = true
+	}
 	if s.origin.suspended != nil {
 		q.outsiders.insert(waiter)
 	}
@@ -159,8 +170,16 @@ func (q *slotQueue) isOverloadedFor(waiter *slotRequest, limit int, now time.Tim
 	aheadCount := q.countAhead(waiter, limit, now)
 	slotCount := limit - 1
 	expectedWait := now.Sub(q.progress[max(len(q.progress)-1-aheadCount, 0)])
-	tolerableWait := min(waiter.scope.lockTimeout, waiter.scope.deadline.Sub(now)) / 4
-	return aheadCount >= slotCount && expectedWait > tolerableWait
+	timeLimit := min(waiter.scope.lockTimeout, waiter.scope.deadline.Sub(now))
+	return aheadCount >= slotCount && expectedWait > q.tolerableWait(timeLimit, now)
+}
+
+// tolerableWait is shorter once the queue is too large or too old for a burst, as in CoDel.
+func (q *slotQueue) tolerableWait(timeLimit time.Duration, now time.Time) time.Duration {
+	if isStanding := q.isFlooded || now.Sub(q.progress[0]) > timeLimit; isStanding {
+		return timeLimit / standingWaitDivisor
+	}
+	return timeLimit / burstWaitDivisor
 }
 
 func (q *slotQueue) countAhead(waiter *slotRequest, limit int, now time.Time) int {

@@ -26,6 +26,15 @@ final class SlotQueue {
     private static final int MAX_REPORTED_HOLDERS = 64;
     /** How many more grants than waiters are remembered, so that the wait of a burst can be estimated. */
     private static final int SPARE_GRANT_TIMES = 1024;
+    /**
+     * A queue is flooded once it has admitted this many scopes without becoming empty, and has served at most half of
+     * them.
+     */
+    private static final int MAX_BURST_SIZE = 200;
+    /** The fraction of its time limit for which a transaction may have to wait during a burst. */
+    private static final int BURST_WAIT_DIVISOR = 4;
+    /** The same for a standing queue. */
+    private static final int STANDING_WAIT_DIVISOR = 20;
 
     private static final Comparator<Slot> OLDEST_FIRST =
             Comparator.comparing((Slot slot) -> slot.age).thenComparingLong(slot -> slot.arrival);
@@ -68,6 +77,8 @@ final class SlotQueue {
     private final Set<Slot> watchers = new LinkedHashSet<>();
 
     private long arrivalCount;
+    /** Whether the queue has outgrown a burst since it was last empty. */
+    private boolean isFlooded;
     /** See {@link #reserveForCallees}. */
     private long reservedUntilNs;
 
@@ -89,11 +100,14 @@ final class SlotQueue {
             if (waiters.isEmpty()) {
                 progressNs.clear();
                 progressNs.add(clockNs.getAsLong());
+                isFlooded = false;
             }
             Slot slot = new Slot(gtid, isInitiator, beganAtMs);
             int index = -Collections.binarySearch(waiters, slot, OLDEST_FIRST) - 1;
             if (gtid != null && isOverloaded(countAhead(slot, waiters.subList(0, index)), maxWaitMs)) return null;
             waiters.add(index, slot);
+            int grantCount = progressNs.size() - 1;
+            isFlooded |= grantCount + waiters.size() >= MAX_BURST_SIZE && waiters.size() >= grantCount;
             grant();
             return slot;
         } finally {
@@ -179,7 +193,15 @@ final class SlotQueue {
 
     /** Expects the waiters ahead of a new one to take as long as the same number of recent grants did. */
     private boolean isOverloaded(int aheadCount, long maxWaitMs) {
-        return aheadCount >= slotCount && nsSinceGrant(aheadCount) > TimeUnit.MILLISECONDS.toNanos(maxWaitMs) / 4;
+        long maxWaitNs = TimeUnit.MILLISECONDS.toNanos(maxWaitMs);
+        return aheadCount >= slotCount && nsSinceGrant(aheadCount) > tolerableWaitNs(maxWaitNs);
+    }
+
+    /** Returns a shorter time once the queue is too large or too old for a burst, as in CoDel. */
+    private long tolerableWaitNs(long maxWaitNs) {
+        long ageNs = nsSinceGrant(progressNs.size() - 1);
+        boolean isStanding = isFlooded || ageNs > maxWaitNs;
+        return maxWaitNs / (isStanding ? STANDING_WAIT_DIVISOR : BURST_WAIT_DIVISOR);
     }
 
     /** Returns the age of the grant that this many others have followed, or that of the queue if there were fewer. */
