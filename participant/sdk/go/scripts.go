@@ -140,7 +140,7 @@ func (e *enlistment) takeScripts(ctx context.Context) error {
 
 func (e *enlistment) requestScripts(ctx context.Context) error {
 	req := withDatabase(e.pool.Database, request{"op": "branch"})
-	// Only the agent knows the engine by itself.
+	// Anything but the agent must be told the engine.
 	if _, isLazy := e.scope.channel.(*lazyChannel); isLazy || e.scope.standInConn() != nil {
 		req["engine"] = e.pool.Engine
 	}

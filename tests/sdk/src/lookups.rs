@@ -76,12 +76,16 @@ async fn cannot_write(world: &World) {
     assert_eq!(row_count(world, &id).await, 0);
 }
 
-/// The server ends a statement at the deadline of 30 s, since no agent would terminate it.
+/// The server ends a statement at the deadline of 30 s, since no agent would terminate it. No deadlock detector sees its waits
+/// for locks, so the lock timeout must end those.
 async fn limits_end_with_the_route(world: &World) {
     let is_limited = match world.adapter.engine {
-        Engine::Postgres => "CAST(current_setting('statement_timeout') AS interval) BETWEEN '1s' AND '31s'",
-        Engine::MySql => "@@max_execution_time BETWEEN 1000 AND 31000",
-        Engine::MariaDb => "@@max_statement_time BETWEEN 1 AND 31",
+        Engine::Postgres => {
+            "CAST(current_setting('statement_timeout') AS interval) BETWEEN '1s' AND '31s' \
+             AND CAST(current_setting('lock_timeout') AS interval) BETWEEN '1s' AND '120s'"
+        }
+        Engine::MySql => "@@max_execution_time BETWEEN 1000 AND 31000 AND @@lock_wait_timeout <= 120",
+        Engine::MariaDb => "@@max_statement_time BETWEEN 1 AND 31 AND @@lock_wait_timeout <= 120",
     };
     // A subquery with two rows is an error.
     let require = |condition: &str| {

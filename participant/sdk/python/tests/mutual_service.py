@@ -2,6 +2,7 @@
 
 import os
 import time
+from pathlib import Path
 
 import fastapi
 import flask
@@ -75,6 +76,21 @@ def transfer_with_flask() -> str:
     wait_until(float(flask.request.args["start"]))
     transfer()
     return ""
+
+
+@flask_app.post("/deadlock")
+def transfer_together_with_the_peer() -> dict[str, float | bool]:
+    """Wait until both services have left a file in a directory, so that neither is free to serve the other's call."""
+    arrivals = Path(flask.request.args["arrivals"])
+    (arrivals / str(os.getpid())).touch()
+    while len(list(arrivals.iterdir())) < 2:
+        time.sleep(0.01)
+    began_at = time.monotonic()
+    try:
+        client.transactional(deadline=float(flask.request.args["deadline"]))(debit_and_call)("/credit")
+    except synod.DeadlineExceededError:
+        return {"has_expired": True, "duration": time.monotonic() - began_at}
+    return {"has_expired": False, "duration": time.monotonic() - began_at}
 
 
 @flask_app.post("/credit")

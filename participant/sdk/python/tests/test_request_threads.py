@@ -7,6 +7,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import httpx
@@ -15,6 +16,7 @@ import pytest
 # The commands end with the number of a listening socket.
 UVICORN = "uvicorn mutual_service:fastapi_app --log-level=error --timeout-keep-alive=600 --fd="
 GUNICORN = "gunicorn mutual_service:flask_app --log-level=error --threads=4 --keep-alive=600 --bind=fd://"
+GUNICORN_SYNC = "gunicorn mutual_service:flask_app --log-level=error --bind=fd://"
 
 
 @contextlib.contextmanager
@@ -63,3 +65,14 @@ def test_burst_on_an_optional_route_has_only_retryable_victims(
     assert 200 in statuses
     assert set(statuses) <= {200, 503}
     assert balances().count(1) == statuses.count(200)
+
+
+def test_deadlock_of_workers_without_call_threads_lasts_until_the_deadline(
+    synod_database_url: str, balances: Callable[[], list[int]], tmp_path: Path
+) -> None:
+    parameters = {"arrivals": str(tmp_path), "deadline": 2}
+    with two_services(GUNICORN_SYNC, synod_database_url) as urls, ThreadPoolExecutor() as threads:
+        results = list(threads.map(lambda url: httpx.post(f"{url}/deadlock", params=parameters, timeout=60), urls))
+    durations = [result.json()["duration"] for result in results if result.json()["has_expired"]]
+    assert 1.9 < min(durations) < 25
+    assert balances().count(1) == balances().count(-1) == 2 - len(durations)

@@ -322,7 +322,7 @@ export class ScopeState {
   /** Returns the scripts for a new branch, which must start them at once. */
   async takeScripts(database: string | undefined, engine: Engine): Promise<Scripts> {
     this.checkOpen();
-    // Only the agent knows the engine by itself.
+    // Anything but the agent must be told the engine.
     const request = { op: 'branch', database, ...(this.channel instanceof LazyChannel && { engine }) };
     const scripts = this.#offerFor(database) ?? (await this.request<Scripts>(request));
     if (this.#startTimes.has(scripts.database)) {

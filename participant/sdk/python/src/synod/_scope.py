@@ -327,7 +327,7 @@ class Scope:
         self._enlisted[database] = enlistment
 
     async def _take_scripts(self, database: Database[Any], engine: str | None = None) -> Reply:
-        # Only the agent knows the engine by itself.
+        # Anything but the agent must be told the engine.
         fields = {"engine": engine} if isinstance(self.channel, LazyChannel) else {}
         async with self._request_lock:
             scripts = self._offer_for(database) or await self._send("branch", database=database.name, **fields)

@@ -390,7 +390,7 @@ public final class Scope {
         return channel instanceof StandInChannel local ? local.session.borrow(pool, pool.original) : wait.checkOut();
     }
 
-    /** Returns the request for the scripts of a branch. Only the agent knows the engine by itself. */
+    /** Returns the request for the scripts of a branch. Anything but the agent must be told the engine. */
     Request branchRequest(RegisteredPool pool) {
         Request request = new Request("branch").with("database", pool.database);
         return channel instanceof LazyChannel ? request.with("engine", pool.engine) : request;
