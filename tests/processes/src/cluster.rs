@@ -18,6 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::certificates::{OPERATOR, replica_host, roles_file, tls_dir};
 use super::eventually;
 use super::process::{ChildProcess, ReservedPort, Signal, command, run};
+use super::proxy::Proxy;
 
 /// Ids of a cluster's initial replicas.
 pub const REPLICAS: [u32; 3] = [1, 2, 3];
@@ -59,6 +60,15 @@ impl Cluster {
             paused: None,
             tls: None,
         }
+    }
+
+    /// Like [`new`](Self::new), with one replica that advertises a proxy's address. A session thus cannot get around the proxy's faults.
+    pub async fn alone_behind_proxy(name: &str, directory: &Path) -> (Self, Proxy) {
+        let (mut cluster, [only, ..]) = (Self::new(name, directory), REPLICAS);
+        cluster.ports.retain(|id, _| *id == only);
+        let proxy = Proxy::to(&cluster.address(only)).await;
+        cluster.advertise(only, &proxy.address);
+        (cluster, proxy)
     }
 
     /// Like [`new`](Self::new), with mutual TLS and these replicas. Their [certificates](super::certificates), the

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use synod_processes::bank::Verdict;
-use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, SHORT_DEADLINE_MS};
+use synod_processes::cluster::Cluster;
+use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, LogDirectory, SHORT_DEADLINE_MS};
 use synod_processes::load::{TransferLoad, TransferResponses, account_of};
 use synod_processes::process::Signal;
-use synod_processes::proxy::Proxy;
 use synod_processes::{Failpoint, account, assert_fastest_run_within, eventually};
 use tokio::time::{Instant, sleep_until};
 
@@ -137,9 +137,9 @@ async fn pause_idle_leader() -> Duration {
 /// the same outcome, and the work is applied exactly once.
 #[tokio::test]
 async fn commit_retry_after_lost_response_returns_same_outcome() {
-    let mut fixture = BankFixture::with_stable_leader("reply-lost").await;
-    let leader = fixture.cluster.leader().await;
-    let proxy = Proxy::to(&fixture.cluster.address(leader)).await;
+    let directory = LogDirectory::create();
+    let (cluster, proxy) = Cluster::alone_behind_proxy("reply-lost", directory.path()).await;
+    let mut fixture = BankFixture::on(cluster, directory).await;
     fixture.source.connect_via(&proxy.address);
     fixture.start_services().await;
     fixture.source.arm(Failpoint::BeforeCommitRequest).await;

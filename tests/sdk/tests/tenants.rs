@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
-use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
+use synod_processes::cluster::Cluster;
 use synod_processes::metrics::{Scrape, get};
 use synod_processes::process::{ChildProcess, Signal, command};
 use synod_processes::proxy::Proxy;
@@ -24,7 +24,7 @@ struct Tenants {
     agent: ChildProcess,
     metrics: String,
     leader: Proxy,
-    _coordinator: Coordinator,
+    _cluster: Cluster,
     directory: TempDir,
 }
 
@@ -46,11 +46,10 @@ impl Tenants {
 
     /// `before_start` gets the proxy through which the agent reaches the leader.
     async fn start_with(configuration: &str, before_start: impl FnOnce(&Proxy)) -> Self {
-        let (directory, coordinator) = (tempfile::tempdir().unwrap(), Coordinator::start().await.unwrap());
-        let (file, leader) = (
-            directory.path().join("agent.toml"),
-            Proxy::to(coordinator.address().trim_start_matches("http://")).await,
-        );
+        let directory = tempfile::tempdir().unwrap();
+        let (mut cluster, leader) = Cluster::alone_behind_proxy("tenants", directory.path()).await;
+        cluster.start_all().await;
+        let file = directory.path().join("agent.toml");
         std::fs::write(&file, configuration).unwrap();
         before_start(&leader);
         let mut agent = command("synod");
@@ -64,7 +63,7 @@ impl Tenants {
             metrics: agent.line("metrics").await,
             agent,
             leader,
-            _coordinator: coordinator,
+            _cluster: cluster,
             directory,
         }
     }
