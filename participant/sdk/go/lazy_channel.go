@@ -55,6 +55,11 @@ func (ch *lazyChannel) request(ctx context.Context, req request, wait time.Durat
 	if req["op"] == "branch" {
 		return ch.replyToBranch(req), nil
 	}
+	if req["op"] == "end" && ch.hasExpired() {
+		// The agent has none of the branches, so it would let the scope end after its deadline.
+		ch.Close()
+		ch.opened = nil
+	}
 	if ch.opened == nil {
 		if r, err := ch.replyOrOpen(ctx, req); ch.opened == nil {
 			return r, err
@@ -96,8 +101,8 @@ func (ch *lazyChannel) replyOrOpen(ctx context.Context, req request) (reply, err
 		return reply{DelayMS: new(reportRecheckDelay.Milliseconds())}, nil
 	case req["op"] == "end":
 		failure := req["error"].(*appError)
-		if failure != nil && failure.Code != "" && !ch.hasExpired() {
-			// Only the agent can tell whether a database's error is temporary.
+		if failure != nil && failure.Code != "" && !isLockTimeout(failure.Code) && !ch.hasExpired() {
+			// Only the agent can tell whether any other error of a database is temporary.
 			_ = ch.open(ctx, 0)
 		}
 		r := ch.replyToEnd(failure)
@@ -116,13 +121,15 @@ func (ch *lazyChannel) replyToEnd(failure *appError) reply {
 		r.Visible = true
 	case failure.Overloaded:
 		r.Error, r.Status, r.Message, r.Reason = "retry", http.StatusServiceUnavailable, failure.Message, "overload"
-	case failure.Retryable || failure.EnlistTimeoutMS > 0 && (hasExpired || failure.Code != ""):
+	case failure.Retryable || isLockTimeout(failure.Code) || failure.EnlistTimeoutMS > 0 && (hasExpired || failure.Code != ""):
 		r.Error, r.Status, r.Message = "retry", http.StatusServiceUnavailable, failure.Message
 	default:
 		r.Error, r.Status, r.Message = "failed", http.StatusInternalServerError, failure.Message
 	}
 	return r
 }
+
+func isLockTimeout(code string) bool { return code == "55P03" || code == "1205" }
 
 // open sends `begin`, and repeats it for up to patience while no agent can serve it.
 func (ch *lazyChannel) open(ctx context.Context, patience time.Duration) error {

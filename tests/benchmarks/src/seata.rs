@@ -172,9 +172,8 @@ impl Shop {
         };
         match route {
             Route::Direct => {
-                _ = shop
-                    .add_service(environment, "shop", vec![sales, warehouse])
-                    .await
+                shop.add_service(environment, "shop", vec![sales, warehouse])
+                    .await;
             }
             Route::Http => {
                 let callee = shop.add_service(environment, "warehouse", vec![warehouse]).await;

@@ -24,6 +24,7 @@ pub async fn check(world: &mut World) {
     if has_scope {
         cannot_write(world).await;
         limits_end_with_the_route(world).await;
+        lock_timeout_is_retryable(world).await;
     }
     world.start_agent(APP).await;
 }
@@ -76,13 +77,14 @@ async fn cannot_write(world: &World) {
     assert_eq!(row_count(world, &id).await, 0);
 }
 
-/// The server ends a statement at the deadline of 30 s, since no agent would terminate it. No deadlock detector sees its waits
-/// for locks, so the lock timeout must end those.
+/// The server ends a statement at the deadline of 30 s, even without an agent. No deadlock detector sees its waits for locks,
+/// so the lock timeout must end those.
 async fn limits_end_with_the_route(world: &World) {
     let is_limited = match world.adapter.engine {
         Engine::Postgres => {
             "CAST(current_setting('statement_timeout') AS interval) BETWEEN '1s' AND '31s' \
-             AND CAST(current_setting('lock_timeout') AS interval) BETWEEN '1s' AND '120s'"
+             AND CAST(current_setting('lock_timeout') AS interval) BETWEEN '1s' AND '120s' \
+             AND current_setting('application_name') ~ '^synod:[0-9]+ms'"
         }
         Engine::MySql => "@@max_execution_time BETWEEN 1000 AND 31000 AND @@lock_wait_timeout <= 120",
         Engine::MariaDb => "@@max_statement_time BETWEEN 1 AND 31 AND @@lock_wait_timeout <= 120",
@@ -98,6 +100,14 @@ async fn limits_end_with_the_route(world: &World) {
         let response = world.post(APP, "local", &body).await;
         assert_eq!(response["outcome"], "committed", "{response}");
     }
+}
+
+async fn lock_timeout_is_retryable(world: &World) {
+    let raise = match world.adapter.engine {
+        Engine::Postgres => "DO 'BEGIN RAISE lock_not_available; END'",
+        Engine::MySql | Engine::MariaDb => "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1205",
+    };
+    expect_status(world, 503, json!([statement(raise)])).await;
 }
 
 async fn expect_status(world: &World, status: u16, ops: Value) {

@@ -12,14 +12,16 @@ use synod_simulator::world::{World, WorldSetup};
 
 const MINUTE_US: u64 = 60_000_000;
 
-/// Crashes the leader and restarts it. Returns the time until its successor began a ballot.
+/// Silences the leader, so that only a timeout reveals its failure, and restarts it. Returns the time until its successor began
+/// a ballot.
 fn fail_over(world: &mut World) -> Result<u64, Violation> {
     let (leader, from) = (world.serving().expect("a leader"), world.now());
-    world.on_fault(Fault::Crash(leader, UnsyncedWrite::Kept))?;
+    world.on_fault(Fault::Pause(leader, MINUTE_US))?;
     world.wait_until(2 * ELECTION_US, "a ballot", |world| {
         world.checkers.ballots.begun_between(from, world.now() + 1) > 0
     })?;
     let elapsed_us = world.now() - from;
+    world.on_fault(Fault::Crash(leader, UnsyncedWrite::Kept))?;
     world.wait_until(2 * ELECTION_US, "a leader", |world| world.serving().is_some())?;
     world.on_fault(Fault::Start(leader))?;
     world.run_for(1_500_000)?;

@@ -2,6 +2,7 @@ import contextlib
 import json
 import queue
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import django
@@ -631,6 +632,39 @@ def test_read_only_view_cannot_write(client, wallets, balances):
             assert (rejected.status_code, http.get("/read").text) == (500, "100")
             execute(DEBIT)
     assert balances() == [90]
+
+
+def test_agent_ends_an_overdue_read_only_view_without_a_caller(client, monkeypatch):
+    """Neither a statement nor a pause is long enough for the server's own timeouts."""
+    monkeypatch.setattr("synod._lazy_channel.DEADLINE_MS", 2000)
+    has_finished = threading.Event()
+
+    @client.join(mode="read_only")
+    def poll(request):
+        for _ in range(300):
+            execute("SELECT 1")
+            time.sleep(0.2)
+        has_finished.set()
+        return HttpResponse()
+
+    urlpatterns.append(path("poll", poll))
+    with serve(get_asgi_application()) as http:
+        assert (http.get("/poll").status_code, has_finished.is_set()) == (504, False)
+
+
+def test_read_only_view_without_a_caller_keeps_its_deadline_after_a_call(client, monkeypatch):
+    monkeypatch.setattr("synod._lazy_channel.DEADLINE_MS", 2000)
+
+    @client.join(mode="read_only")
+    def call_and_wait(request):
+        http.get("/nothing")
+        time.sleep(2)
+        return HttpResponse()
+
+    urlpatterns.append(path("nothing", client.join(mode="read_only")(lambda request: HttpResponse())))
+    urlpatterns.append(path("late", call_and_wait))
+    with serve(get_asgi_application()) as http:
+        assert http.get("/late").status_code == 504
 
 
 class DjangoStore:

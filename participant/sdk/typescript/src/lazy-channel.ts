@@ -24,6 +24,10 @@ interface WorkError {
   enlist_timeout_ms?: number;
 }
 
+function isLockTimeout({ code }: WorkError): boolean {
+  return code === '55P03' || code === '1205';
+}
+
 /**
  * Replies to the requests of such a route itself, and opens its scope at the agent only when one needs that. The agent never
  * learns of the scope's branches.
@@ -64,6 +68,11 @@ export class LazyChannel extends Channel {
 
   async #serve(request: Request, waitMs: number): Promise<object> {
     if (request.op === 'branch') return this.#replyToBranch(request);
+    if (request.op === 'end' && this.#hasExpired) {
+      // The agent has none of the branches, so it would let the scope end after its deadline.
+      this.close();
+      this.#opened = undefined;
+    }
     const ownReply = this.#opened ? {} : await this.#replyOrOpen(request);
     if (!this.#opened) return ownReply;
     const forwarded = { ...request, branches: undefined, undone: undefined };
@@ -97,8 +106,8 @@ export class LazyChannel extends Channel {
         return { delay_ms: reportDelayMs };
       case 'end': {
         const error = request.error as WorkError | undefined;
-        // Only the agent can tell whether a database's error is temporary.
-        if (error?.code && !this.#hasExpired) await this.#open(0).catch(() => {});
+        // Only the agent can tell whether any other error of a database is temporary.
+        if (error?.code && !isLockTimeout(error) && !this.#hasExpired) await this.#open(0).catch(() => {});
         return { ...this.#replyToEnd(error), ran_step: false };
       }
       default:
@@ -117,7 +126,7 @@ export class LazyChannel extends Channel {
     const { message } = error;
     if (error.overloaded) return { error: 'retry', status: 503, reason: 'overload', message };
     const isOutage = precedesWork && (this.#hasExpired || error.code !== undefined);
-    if (error.retryable || isOutage) return { error: 'retry', status: 503, message };
+    if (error.retryable || isLockTimeout(error) || isOutage) return { error: 'retry', status: 503, message };
     return { error: 'failed', status: 500, message };
   }
 

@@ -17,6 +17,7 @@ from ._read_only_scripts import read_only_scripts
 DEADLINE_MS = 30_000
 # How soon a waiter for a pool tries again to reach the agent.
 REPORT_DELAY_MS = 250
+LOCK_TIMEOUT_CODES = ("55P03", "1205")
 
 
 class LazyChannel(ScopeChannel):
@@ -39,6 +40,10 @@ class LazyChannel(ScopeChannel):
     async def exchange(self, op: str, timeout: float, /, **fields: Any) -> Reply:
         if op == "branch":
             return self._reply_to_branch(fields["database"], fields["engine"])
+        if op == "end" and self._has_expired:
+            # The agent has none of the branches, so it would let the scope end after its deadline.
+            self.close()
+            self._opened = None
         if self._opened is None:
             reply = await self._reply_or_open(op, fields)
             if self._opened is None:
@@ -77,8 +82,8 @@ class LazyChannel(ScopeChannel):
             return {"delay_ms": REPORT_DELAY_MS}
         if op == "end":
             error = fields["error"]
-            if error and error.get("code") and not self._has_expired:
-                # Only the agent can tell whether a database's error is temporary.
+            if error and error.get("code") and error["code"] not in LOCK_TIMEOUT_CODES and not self._has_expired:
+                # Only the agent can tell whether any other error of a database is temporary.
                 await self._try_to_open()
             return self._reply_to_end(error) | {"ran_step": False}
         await self._open(BEGIN_TIMEOUT)
@@ -95,7 +100,7 @@ class LazyChannel(ScopeChannel):
         if error.get("overloaded"):
             return retry | {"reason": "overload"}
         is_outage = precedes_work and (self._has_expired or "code" in error)
-        if error.get("retryable") or is_outage:
+        if error.get("retryable") or error.get("code") in LOCK_TIMEOUT_CODES or is_outage:
             return retry
         return {"error": "failed", "status": 500, "message": error["message"]}
 

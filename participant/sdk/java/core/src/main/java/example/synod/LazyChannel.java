@@ -2,6 +2,7 @@ package example.synod;
 
 import java.lang.System.Logger.Level;
 import java.util.Map;
+import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.TimeUnit;
 import java.util.function.Supplier;
@@ -18,6 +19,8 @@ final class LazyChannel extends Channel {
     private static final long DEADLINE_MS = 30_000;
     /** How soon a waiter for a pool tries again to reach the agent. */
     private static final long REPORT_DELAY_MS = 250;
+
+    private static final Set<String> LOCK_TIMEOUT_CODES = Set.of("55P03", "1205");
 
     private final Agent agent;
     private final Request begin;
@@ -46,6 +49,11 @@ final class LazyChannel extends Channel {
         Reply fields = new Reply(request.fields);
         String op = fields.get("op").asString();
         if (op.equals("branch")) return replyToBranch(fields);
+        if (op.equals("end") && hasExpired()) {
+            // The agent has none of the branches, so it would let the scope end after its deadline.
+            close();
+            opened = null;
+        }
         if (opened == null) {
             Reply ownReply = replyOrOpen(op, fields);
             if (opened == null) return ownReply;
@@ -85,8 +93,8 @@ final class LazyChannel extends Channel {
         }
         if (op.equals("end")) {
             Reply error = fields.get("error");
-            // Only the agent can tell whether a database's error is temporary.
-            if (error.has("code") && !hasExpired()) tryToOpen();
+            // Only the agent can tell whether any other error of a database is temporary.
+            if (error.has("code") && !isLockTimeout(error) && !hasExpired()) tryToOpen();
             return new Reply(replyToEnd(error));
         }
         openAtAgent(Agent.UNREACHABLE_LIMIT_MS);
@@ -105,10 +113,15 @@ final class LazyChannel extends Channel {
             return Map.of("error", "retry", "status", 503, "reason", RetryableException.OVERLOAD, "message", message);
         }
         boolean isOutage = precedesWork && (hasExpired() || error.has("code"));
-        if (error.get("retryable").asBoolean(false) || isOutage) {
+        if (error.get("retryable").asBoolean(false) || isLockTimeout(error) || isOutage) {
             return Map.of("error", "retry", "status", 503, "message", message);
         }
         return Map.of("error", "failed", "status", 500, "message", message);
+    }
+
+    private static boolean isLockTimeout(Reply error) {
+        return error.has("code")
+                && LOCK_TIMEOUT_CODES.contains(error.get("code").asString());
     }
 
     private void tryToOpen() {
