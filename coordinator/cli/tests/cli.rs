@@ -82,6 +82,7 @@ pub(crate) async fn dev(data: &Path) -> (ChildProcess, String) {
     let mut daemon = spawn(&["dev", "--ports", "0,0,0", "--data", data]);
     let addresses = daemon.line("listening ").await;
     assert_eq!(daemon.line("metrics ").await.split(',').count(), 3);
+    assert_eq!(daemon.line("export SYNOD_ENDPOINTS=").await, addresses);
     assert_eq!(daemon.line("ready ").await, addresses);
     (daemon, addresses)
 }

@@ -30,6 +30,7 @@ async fn server_ignores_an_ignored_signal_and_cleans_up_after_any_other() {
         let (mut cluster, _) = shell.start(dev).await;
         cluster.signal(Signal::INT);
         cluster.line("metrics ").await;
+        cluster.line("export ").await;
         cluster.line("ready ").await;
         cluster.signal(signal);
         assert_eq!(cluster.wait().await, Some(0), "{signal:?}");

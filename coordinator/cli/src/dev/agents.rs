@@ -5,18 +5,21 @@ use super::{DevArgs, random_secret, split_name, wait_for_leader};
 use crate::agent::{self, Access, AgentConfig, AgentListener, DatabaseConfig};
 use crate::exit::{CliError, ExitKind};
 use futures::future::join_all;
+use std::collections::BTreeMap;
+use std::path::Path;
 use synod_console::text::shell_word;
 use tokio_util::sync::CancellationToken;
 
 /// The name of the service and of its database, unless services are named.
 const DEFAULT_NAME: &str = "app";
 
-#[derive(Clone)]
 pub(super) struct DevAgentSettings {
     name: String,
     /// Each is a URL, or NAME=URL.
     pub(super) databases: Vec<String>,
     listen: String,
+    /// Only its consumers, sources and subscriptions apply.
+    file: AgentConfig,
     /// Assignments to print before that of `SYNOD_AGENT`, which the SDKs' test helpers wait for.
     variables: Vec<String>,
     /// Each variable is printed once with each of these prefixes.
@@ -48,12 +51,45 @@ pub(super) fn database_names(args: &DevArgs) -> Vec<String> {
     }
 }
 
+/// Reads the files of `--config`, and returns each under the position of its agent.
+pub(super) fn read_configs(args: &DevArgs) -> Result<BTreeMap<usize, AgentConfig>, CliError> {
+    let usage = |message: String| Err(CliError::new(ExitKind::Usage, message));
+    let mut configs = BTreeMap::new();
+    for value in &args.configs {
+        let named = value
+            .split_once('=')
+            .and_then(|(name, file)| Some((args.services.iter().position(|service| service == name)?, file)));
+        let (index, file) = match named {
+            Some(named) => named,
+            None if args.services.len() <= 1 => (0, value.as_str()),
+            None => {
+                let services = args.services.join(", ");
+                return usage(format!(
+                    "write --config {value} as SERVICE=FILE, with one of: {services}"
+                ));
+            }
+        };
+        let config = AgentConfig::read(Some(Path::new(file)), std::iter::empty())?;
+        if configs.insert(index, config).is_some() {
+            return usage(format!(
+                "--config {value} is the second file for its agent; merge the two"
+            ));
+        }
+    }
+    Ok(configs)
+}
+
 /// Returns the agents to run. The first one has the address of `--listen`, and the variables without a prefix.
-pub(super) fn plan(args: &DevArgs, postgres: Option<&TemporaryPostgres>) -> Vec<DevAgentSettings> {
+pub(super) fn plan(
+    args: &DevArgs,
+    mut configs: BTreeMap<usize, AgentConfig>,
+    postgres: Option<&TemporaryPostgres>,
+) -> Vec<DevAgentSettings> {
     let mut agents = Vec::new();
     for (index, database) in database_names(args).iter().enumerate() {
         let mut agent = DevAgentSettings {
             name: std::env::var("SYNOD_NAME").unwrap_or_else(|_| DEFAULT_NAME.to_owned()),
+            file: configs.remove(&index).unwrap_or_default(),
             databases: args.databases.clone(),
             listen: "127.0.0.1:0".to_owned(),
             variables: Vec::new(),
@@ -114,6 +150,9 @@ async fn run_agent(
     let mut config = AgentConfig {
         name: Some(settings.name),
         endpoints,
+        consumers: settings.file.consumers,
+        sources: settings.file.sources,
+        subscriptions: settings.file.subscriptions,
         allows_data_loss: true,
         ..read_timeouts()?
     };

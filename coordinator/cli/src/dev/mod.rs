@@ -58,6 +58,10 @@ pub(super) struct DevArgs {
         default_value = "127.0.0.1:7404"
     )]
     listen: String,
+    /// Give the agent the consumers, sources and subscriptions of this configuration file. Its other keys are ignored. With
+    /// several services, repeat it, each as SERVICE=FILE.
+    #[arg(long = "config", value_name = "FILE", requires = "agent")]
+    configs: Vec<String>,
 }
 
 /// The default of `--ports`.
@@ -89,6 +93,7 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
     {
         return usage("two services have the same name; list each service once".to_owned());
     }
+    let configs = agents::read_configs(args)?;
     // The agent stops first, because it needs the cluster to finish its branches.
     let (stop, shutdown) = (CancellationToken::new(), CancellationToken::new());
     shut_down_on_signal(stop.clone())?;
@@ -136,7 +141,7 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
         },
         false => None,
     };
-    let agents = agents::plan(args, postgres.as_ref());
+    let mut agents = agents::plan(args, configs, postgres.as_ref());
 
     let cluster = "dev"
         .parse()
@@ -172,13 +177,14 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
                 if unopened_count == 0 {
                     announce(format!("listening {}\n", addresses.join(",")));
                     announce(format!("metrics {}\n", metrics_addresses.join(",")));
+                    announce(format!("export SYNOD_ENDPOINTS={}\n", addresses.join(",")));
                     tokio::spawn(announce_leader_and_serve_console(
                         addresses.clone(),
                         console_port,
                         agents.iter().flat_map(|agent| agent.databases.clone()).collect(),
                     ));
                     let (running, shutdown) = (
-                        agents::run(agents.clone(), addresses.clone(), stop.clone()),
+                        agents::run(std::mem::take(&mut agents), addresses.clone(), stop.clone()),
                         shutdown.clone(),
                     );
                     agent = Some(tokio::spawn(async move {
