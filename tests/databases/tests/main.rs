@@ -36,15 +36,14 @@ mod tutorial;
 mod urls;
 
 use std::fmt::Debug;
-use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::Poll;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as _};
 use synod::resource::BranchContext;
 use synod::{BranchId, CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
 use synod_conformance::PrivateServer;
+use synod_sdk_tests::programs::poll_at_most;
 
 pub const CLUSTER_ID: ClusterId = ClusterId([7; 16]);
 
@@ -146,17 +145,4 @@ pub async fn retry_until_ok<T, E: Debug>(mut operation: impl AsyncFnMut() -> Res
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-}
-
-/// Polls a future at most `count` times, and then drops it.
-pub async fn poll_at_most<T>(count: usize, future: impl Future<Output = T>) -> Option<T> {
-    let (mut future, mut left) = (pin!(future), count);
-    std::future::poll_fn(|context| {
-        left -= 1;
-        match future.as_mut().poll(context) {
-            Poll::Pending if left == 0 => Poll::Ready(None),
-            polled => polled.map(Some),
-        }
-    })
-    .await
 }

@@ -15,6 +15,7 @@ pub mod lookups;
 pub mod messages;
 pub mod outages;
 mod peer;
+pub mod programs;
 pub mod relay;
 pub mod round_trips;
 pub mod rules;

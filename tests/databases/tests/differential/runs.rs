@@ -17,12 +17,13 @@ use synod::steps::{Barrier, BarrierError, StepId};
 use synod::testing::Coordinator;
 use synod::{Attached, BoxError, Participant, Transaction, TransactionOptions};
 use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_sdk_tests::programs::{Action, GroupKind, NestedEnd, Program, Step, poll_at_most};
 use tokio::time::timeout;
 
 use super::agent::AgentSubject;
 use super::{Connection, HANDLER_CAN_COMMIT, PARAMETER, STATEMENTS, Store, copy, schema, start_server};
-use crate::differential::{Action, GROUP_LEN, GroupKind, NestedEnd, Program, Step};
-use crate::{branch, poll_at_most};
+use crate::branch;
+use crate::differential::GROUP_LEN;
 
 /// Several databases, because a connection that is out of sync can take seconds to fail.
 const DATABASE_COUNT: u64 = 4;
