@@ -225,6 +225,8 @@ append_mysql_to_path() {
     PATH=$PATH:${mysql_directories[mysql-8]}
 }
 
+install_libraries() { append_mysql_to_path; }
+
 install_nginx() {
     local unpacked
     unpacked=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/nginx")

@@ -86,6 +86,7 @@ jobs:
           - compose
           - deploy
           - kafka
+          - libraries
           - macos
           - mariadb
           - mixed-shop

@@ -2,7 +2,7 @@
 
 #[cfg(any(feature = "grpc", feature = "tls"))]
 use synod_proto::auth::Identity;
-#[cfg(feature = "http")]
+#[cfg(feature = "inbox-route")]
 use synod_proto::secrets;
 use tonic::Extensions;
 #[cfg(any(feature = "grpc", feature = "tls"))]
@@ -86,7 +86,7 @@ impl AdminAccess {
 
 /// The clients that may deliver messages to an [`InboxRoute`](crate::cloudevents::InboxRoute). They must trust each other:
 /// one can turn another's message into a dead letter by sending its source and id first.
-#[cfg(feature = "http")]
+#[cfg(feature = "inbox-route")]
 #[derive(Clone)]
 #[non_exhaustive]
 pub enum HttpAccess {
@@ -101,14 +101,14 @@ pub enum HttpAccess {
     Insecure,
 }
 
-#[cfg(feature = "http")]
+#[cfg(feature = "inbox-route")]
 impl std::fmt::Debug for HttpAccess {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("HttpAccess").finish_non_exhaustive()
     }
 }
 
-#[cfg(feature = "http")]
+#[cfg(feature = "inbox-route")]
 #[cfg_attr(not(feature = "tls"), expect(unused_variables))]
 impl HttpAccess {
     pub(crate) fn check(&self) -> Result<(), String> {

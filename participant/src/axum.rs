@@ -38,7 +38,7 @@
 //!
 //! # Rejections
 //! The layer, the extractor and [`Error`] respond with `application/problem+json` (RFC 9457), and with the status that
-//! [`http_status`] returns. Only a caller in the transaction gets the error's text. Any other client gets a reference, under
+//! [`http_status`](crate::http_status) returns. Only a caller in the transaction gets the error's text. Any other client gets a reference, under
 //! which the service logs the error. [`error_response`] does the same for an error of your own type.
 
 use std::convert::Infallible;
@@ -50,21 +50,17 @@ use axum_core::extract::{FromRequestParts, OptionalFromRequestParts, Request};
 use axum_core::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _, TryStreamExt as _};
-use http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use http::StatusCode;
+use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http_body::Body as _;
 use synod_proto::limits::MAX_TEXT_BYTES;
 use tower::{Layer, Service};
 
-use crate::call::{AcceptedCall, CONTEXT_HEADER, IncomingCall, JoiningRoutes, RouteMode, VOTES_HEADER};
-use crate::confinement::{WorkKind, current_work};
-use crate::error::public::{is_addressed_to_client, public_message};
-use crate::error::text::error_message;
-use crate::error::{AsError, http_status};
+use crate::call::{CONTEXT_HEADER, IncomingCall, JoiningRoutes, Problem, RouteMode, VOTES_HEADER};
+use crate::error::AsError;
 use crate::session::Participant;
 use crate::transaction::Error;
-
-const NO_LAYER: &str = "this route is not under `participant.axum_layer()`, so it cannot join a transaction";
 
 impl Participant {
     /// Returns the layer for an axum server's transactional routes. See the [module](crate::axum).
@@ -139,13 +135,7 @@ impl TransactionLayer {
     }
 
     fn with_routes(mut self, routes: &[&str], mode: RouteMode) -> Self {
-        for route in routes {
-            assert!(
-                route.contains(" /"),
-                "`{route}` is not a route like `POST /stock/{{sku}}`"
-            );
-        }
-        self.routes.add(routes, mode);
+        self.routes = self.routes.with(routes, mode);
         self
     }
 }
@@ -183,36 +173,28 @@ where
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, mut request: Request) -> Self::Future {
-        let route = format!("{} {}", request.method(), request.uri().path());
-        let name = match request.extensions().get::<MatchedPath>() {
-            Some(pattern) => format!("{} {}", request.method(), pattern.as_str()),
-            None => format!("a {} route", request.method()),
-        };
-        let is_callee = request.headers().contains_key(CONTEXT_HEADER);
-        let (route, mode) = match self.routes.find(&route, &name, request.headers()) {
-            Ok(found) => found,
-            Err(rejected) => return Box::pin(std::future::ready(Ok(problem(&rejected, is_callee)))),
-        };
-        request.extensions_mut().insert(UnderLayer);
-        // A nested router has the layer too. The outer one votes for the call.
-        if AcceptedCall::declare_attached(request.extensions(), route, mode) {
-            return Box::pin(self.inner.call(request).map_ok(IntoResponse::into_response));
-        }
-        let call = match self
-            .participant
-            .accept_route(route, mode, request.method(), request.headers())
-        {
+    fn call(&mut self, request: Request) -> Self::Future {
+        let (mut parts, body) = request.into_parts();
+        let pattern = parts.extensions.get::<MatchedPath>().cloned();
+        let is_callee = parts.headers.contains_key(CONTEXT_HEADER);
+        let accepted = self.routes.accept(
+            &self.participant,
+            &mut parts,
+            pattern.as_ref().map(MatchedPath::as_str),
+        );
+        let request = Request::from_parts(parts, body);
+        let call = match accepted {
             Ok(Some(call)) => call,
             Ok(None) => return Box::pin(self.inner.call(request).map_ok(IntoResponse::into_response)),
-            Err(rejected) => return Box::pin(std::future::ready(Ok(problem(&rejected, is_callee)))),
+            Err(rejected) => {
+                return Box::pin(std::future::ready(Ok(respond(Problem::new(
+                    &rejected, is_callee,
+                )))));
+            }
         };
-        call.attach(request.extensions_mut());
-        // A service to which the handler passed this on would join too, and its vote would be lost.
-        request.headers_mut().remove(CONTEXT_HEADER);
         let handler = self.inner.call(request);
         Box::pin(async move {
-            let txn = call.handle();
+            let (txn, is_success) = (call.handle(), call.succeeds_with());
             let with_safe_status = |mut response: Response| {
                 *response.status_mut() = txn.response_status(response.status());
                 response
@@ -220,11 +202,11 @@ where
             let handler = handler
                 .map(IntoResponse::into_response)
                 .map(with_safe_status)
-                .then(|response| with_failure(response, is_callee));
+                .then(|response| with_failure(response, is_success));
             let (result, headers) = call.serve(handler, |(_, failure)| failure.clone()).await;
             let mut response = match result {
                 Ok((response, _)) => response,
-                Err(error) => with_safe_status(problem(&error, is_callee)),
+                Err(error) => with_safe_status(respond(Problem::new(&error, is_callee))),
             };
             response.headers_mut().remove(VOTES_HEADER);
             response.headers_mut().extend(headers);
@@ -234,10 +216,12 @@ where
 }
 
 /// Adds why the handler has failed, unless it has succeeded: the response's message if it is short, or else its status.
-async fn with_failure(response: Response, is_callee: bool) -> (Response, Option<String>) {
+async fn with_failure(
+    response: Response,
+    is_success: impl Fn(StatusCode) -> bool,
+) -> (Response, Option<String>) {
     let status = response.status();
-    // A browser takes the redirect after its POST for a success, but a transaction's caller does not.
-    if status.is_success() || (status.is_redirection() && !is_callee) {
+    if is_success(status) {
         return (response, None);
     }
     let (parts, mut body) = response.into_parts();
@@ -271,23 +255,12 @@ async fn with_failure(response: Response, is_callee: bool) -> (Response, Option<
 #[derive(Clone, Debug)]
 struct ProblemDetail(String);
 
-/// Request extension that marks a request as having passed the layer.
-#[derive(Clone, Copy, Debug)]
-struct UnderLayer;
-
 /// Rejects a request that is not part of a global transaction.
 impl<S: Sync> FromRequestParts<S> for IncomingCall {
     type Rejection = Error;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Error> {
-        let call = <Self as OptionalFromRequestParts<S>>::from_request_parts(parts, state).await?;
-        call.ok_or_else(|| {
-            Error::InvalidContext(format!(
-                "missing header `{CONTEXT_HEADER}`: this route must be called inside a global transaction, for \
-                 example with `txn.send(request)`; \
-                 see https://synod.example/blob/main/coordinator/docs/develop/calls.md#what-a-call-needs"
-            ))
-        })
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Error> {
+        Self::extract(&parts.extensions)
     }
 }
 
@@ -296,10 +269,7 @@ impl<S: Sync> OptionalFromRequestParts<S> for IncomingCall {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Option<Self>, Error> {
-        match parts.extensions.get::<UnderLayer>() {
-            Some(_) => Ok(Self::from_extensions(&parts.extensions)),
-            None => Err(Error::Invalid(NO_LAYER.to_owned())),
-        }
+        Self::extract_optional(&parts.extensions)
     }
 }
 
@@ -310,31 +280,16 @@ impl IntoResponse for Error {
     }
 }
 
-/// Responds with an error's [`http_status`]. A caller in the transaction gets the error's text. Any other client gets only a
+/// Responds with an error's [`http_status`](crate::http_status). A caller in the transaction gets the error's text. Any other client gets only a
 /// reference, under which the error is logged, because the text can name hosts, tables and other users' transactions.
 ///
 /// Use it for the errors of Synod, sqlx and reqwest. Respond to a refusal, such as "out of stock", with your own message.
 pub fn error_response<M>(error: &impl AsError<M>) -> Response {
-    problem(error.as_error(), current_work() == Some(WorkKind::Callee))
+    respond(Problem::in_handler(error))
 }
 
-fn problem(error: &(dyn std::error::Error + 'static), is_callee: bool) -> Response {
-    let (status, message) = (http_status(error), error_message(error));
-    // Without the layer, nothing has noticed that the request is a call.
-    let detail = match is_callee || message == NO_LAYER || is_addressed_to_client(error) {
-        true => message.clone(),
-        false => public_message(error),
-    };
-    let problem = serde_json::json!({
-        "title": status.canonical_reason(),
-        "status": status.as_u16(),
-        "detail": detail,
-    });
-    let headers = [
-        (CONTENT_TYPE, "application/problem+json"),
-        (CACHE_CONTROL, "no-store"),
-    ];
-    let mut response = (status, headers, problem.to_string()).into_response();
-    response.extensions_mut().insert(ProblemDetail(message));
+fn respond(problem: Problem) -> Response {
+    let mut response = (problem.status, Problem::HEADERS, problem.body).into_response();
+    response.extensions_mut().insert(ProblemDetail(problem.message));
     response
 }

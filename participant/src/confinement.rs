@@ -88,7 +88,6 @@ pub(crate) fn confine<T>(
 }
 
 /// Returns the kind of the confined work that is running.
-#[cfg(feature = "axum")]
 pub(crate) fn current_work() -> Option<WorkKind> {
     with_current(|current| current.kind)
 }
@@ -98,9 +97,15 @@ pub(crate) fn is_confined() -> bool {
     with_current(|_| ()).is_some()
 }
 
-/// Returns at once, unless the caller is confined. A pool's hooks await this before it hands out a connection.
+/// Returns at once, unless the caller is the work of a transaction or a handler. That work is then cancelled, and fails.
+///
+/// A pool's hook awaits this, in the caller's task, before the pool hands out a connection.
 #[cfg(any(feature = "postgres", feature = "mysql"))]
-pub(crate) async fn guard_pool() {
+#[cfg_attr(
+    not(feature = "driver"),
+    expect(unreachable_pub, reason = "`driver` exports it")
+)]
+pub async fn guard_pool() {
     with_current(|current| current.escape.set(Some(EscapeError::Pool)));
     stop_if_escaping().await;
 }

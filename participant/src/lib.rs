@@ -8,16 +8,20 @@
 //! | feature | enables |
 //! |---|---|
 //! | `axum` | the module `axum`: a layer and an extractor for HTTP servers |
+//! | `actix-web` | the module `actix_web`: a middleware, an extractor and an inbox's route |
 //! | `reqwest` | `TransactionHandle::send`, for HTTP clients |
 //! | `grpc` | the module `grpc`, for tonic clients and servers, and the delivery of messages to an inbox over gRPC |
 //! | `tls` | the module `tls`: mutual TLS to the coordinator, and for the gRPC services of the inbox and the outbox |
 //! | `redb`, `postgres`, `mysql` | the modules of the same names in [`stores`] |
+//! | `sea-orm`, `diesel-async`, `tokio-postgres` | the modules of those libraries in [`stores`]; the first two also need `postgres` or `mysql` |
+//! | `driver` | the module `stores::driver`, for another database library |
 //! | `kafka` | the module `kafka`: an outbox sink and an inbox source for Apache Kafka |
 //! | `rabbitmq` | the module `rabbitmq`: the same for RabbitMQ |
 //! | `http` | in the module `cloudevents`: the same for webhooks; implies `axum` and `reqwest` |
+//! | `inbox-route` | only the route of that module, for any server |
 //! | `prometheus` | the module `metrics`: collectors for a `prometheus_client` registry |
 //! | `opentelemetry` | W3C trace context in calls and messages; see [Tracing](#tracing) |
-//! | `testing` | the module `testing`: an in-process coordinator, and helpers for stubs and test clients |
+//! | `testing` | the module `testing`: an in-process coordinator, and helpers for stubs, messages and failed commits |
 //!
 //! Only `redb` is enabled by default. To support another HTTP framework, use [`call`].
 //!
@@ -131,7 +135,7 @@
 // `Participant::begin` is in `transaction`, and `Participant::grpc_layer` is in `grpc`.
 
 // Helpers and errors.
-#[cfg(any(feature = "grpc", feature = "http"))]
+#[cfg(any(feature = "grpc", feature = "inbox-route"))]
 mod access;
 mod admin;
 mod clock;
@@ -178,7 +182,7 @@ pub mod outbox;
 pub mod steps;
 
 // Message brokers.
-#[cfg(any(feature = "http", feature = "kafka", feature = "rabbitmq"))]
+#[cfg(any(feature = "inbox-route", feature = "kafka", feature = "rabbitmq"))]
 pub mod cloudevents;
 #[cfg(feature = "kafka")]
 pub mod kafka;
@@ -186,6 +190,8 @@ pub mod kafka;
 pub mod rabbitmq;
 
 // Transport adapters.
+#[cfg(feature = "actix-web")]
+pub mod actix_web;
 #[cfg(feature = "axum")]
 pub mod axum;
 #[cfg(feature = "grpc")]

@@ -13,7 +13,7 @@ type Module = Vec<String>;
 
 #[test]
 fn participant_imports_point_down() {
-    let order = "random clock confinement gate panic spawn_on_drop url_parameters admin error ledger risk trace tls access task_lease resource pruning session locks transaction call outbox inbox steps cloudevents kafka rabbitmq axum grpc reqwest stores metrics agent testing";
+    let order = "random clock confinement gate panic spawn_on_drop url_parameters admin error ledger risk trace tls access task_lease resource pruning session locks transaction call outbox inbox steps cloudevents kafka rabbitmq actix_web axum grpc reqwest stores metrics agent testing";
     assert_eq!(violations("participant/src", order), BTreeSet::new());
 }
 

@@ -9,38 +9,32 @@ use futures::future::BoxFuture;
 use serde_json::value::RawValue;
 use synod_proto::ids::{BranchId, Gtid, ResourceId};
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::fingerprint::Fingerprints;
 use super::protocol::AppError;
 use super::receipt::{Receipt, ReceiptTerms};
-use super::reply::{ScriptSet, millis};
+use super::reply::ScriptSet;
 use crate::error::BoxError;
 use crate::inbox::transactional::{self, Recording};
 use crate::inbox::{Delivery, ExternalHandler, Inbox, InboxError};
 use crate::metrics::MessageMetrics;
 use crate::outbox::store::Queue;
 use crate::outbox::{Consumer, Outbox, SendError};
-use crate::random::random_u64;
 use crate::resource::{BranchContext, Gate, PrepareResult, ResourceError};
 use crate::session::{AttachOptions, Participant, WorkGuard};
 use crate::steps::external::{BarrierPlan, FinishTry, TryRequest};
 use crate::steps::{Barrier, BarrierError, BarrierStore, Phase, StepId, StepStore, Steps};
 use crate::stores::mysql::OTHER_SERVER;
+use crate::stores::sql::Enlistment;
+use crate::stores::sql::enlistment::{Fingerprints, roll_back_branch};
 use crate::stores::sql::scripts::{ScriptStore, Scripts};
-use crate::stores::sql::{BranchTag, Enlistment};
-use crate::task_lease::SHORT_TTL;
 use crate::transaction::{Attached, Error, IdleBranch, TransactionHandle, TransactionOptions};
 
 /// How long an application that has not sent `end` keeps its connection after a deadline or disconnect. Its SDK rolls
 /// back at that very moment, so an immediate signal could hit the connection when it is back in the pool, and fail an
 /// unrelated request.
 pub(super) const TERMINATION_GRACE: Duration = Duration::from_secs(1);
-
-/// How often, and at what interval, a rollback waits for a terminated connection to end.
-const EXIT_POLL_COUNT: u32 = 100;
-const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Something that works in the background until it is dropped.
 pub type Running = Box<dyn Send + Sync>;
@@ -59,10 +53,7 @@ pub(super) struct ExternalBranch {
 
 impl ExternalBranch {
     fn new(txn: &TransactionHandle, context: BranchContext, enlistment: Enlistment) -> Arc<Self> {
-        let enlistment = Enlistment {
-            tag: BranchTag::of(context.branch).0,
-            ..enlistment
-        };
+        let enlistment = enlistment.of_branch(context.branch);
         Arc::new(Self {
             context,
             enlistment,
@@ -220,13 +211,10 @@ impl<S: Store> SqlDatabase<S> {
             let steps = Steps::builder(&database, service).open().await?;
             attached = Some((database, steps));
         }
-        let fingerprints = Arc::new(Fingerprints::new(store.clone()));
-        let refreshing = fingerprints
-            .clone()
-            .refresh(store.task_lease("identify the server", SHORT_TTL));
+        let (fingerprints, refreshing) = Fingerprints::start(store.clone());
         Ok(Self {
             barrier: Barrier::builder(&store, service).open().await?,
-            _refreshing: AbortOnDropHandle::new(tokio::spawn(refreshing)),
+            _refreshing: refreshing,
             resource: store.identity(None).await?.resource,
             store,
             service: service.to_owned(),
@@ -240,16 +228,6 @@ impl<S: Store> SqlDatabase<S> {
         self.attached
             .as_ref()
             .expect("there are no transactions without a coordinator")
-    }
-}
-
-fn new_enlistment(fingerprint: [i64; 2], left: Duration) -> Enlistment {
-    Enlistment {
-        // 15 hexadecimal digits fit in PostgreSQL's `application_name`, beside the deadline and the gtid.
-        tag: random_u64() >> 4,
-        fingerprint,
-        // A server takes 0 for no limit.
-        left_ms: millis(left).max(1),
     }
 }
 
@@ -334,7 +312,7 @@ impl<S: Store> Database for SqlDatabase<S> {
         let began_at = Instant::now();
         let fingerprint = tokio::time::timeout(left, self.fingerprints.get()).await;
         let fingerprint = fingerprint.map_err(|_| ResourceError::DeadlineExceeded)??;
-        Ok(new_enlistment(
+        Ok(Enlistment::new(
             fingerprint,
             left.saturating_sub(began_at.elapsed()),
         ))
@@ -342,7 +320,7 @@ impl<S: Store> Database for SqlDatabase<S> {
 
     fn try_enlist(&self, left: Duration) -> Option<Enlistment> {
         self.fingerprints.mark_used();
-        Some(new_enlistment(self.fingerprints.recent()?, left))
+        Some(Enlistment::new(self.fingerprints.recent()?, left))
     }
 
     async fn is_caused_by_switchover(&self, error: &AppError) -> bool {
@@ -352,7 +330,7 @@ impl<S: Store> Database for SqlDatabase<S> {
     }
 
     fn offer_branch(&self, txn: &TransactionHandle) -> Option<(Arc<ExternalBranch>, WorkGuard)> {
-        let enlistment = new_enlistment(self.fingerprints.recent()?, txn.scope().remaining());
+        let enlistment = Enlistment::new(self.fingerprints.recent()?, txn.scope().remaining());
         let (context, work) = txn.offer_external(&self.attached().0)?;
         Some((ExternalBranch::new(txn, context, enlistment), work))
     }
@@ -400,19 +378,7 @@ impl<S: Store> Database for SqlDatabase<S> {
         if branch.has_voted.load(Ordering::Acquire) {
             return Ok(());
         }
-        // A prepare that is under way must end before the rollback can find it.
-        for _ in 0..EXIT_POLL_COUNT {
-            if !self.store.terminate(branch.enlistment.tag).await? {
-                match self.store.abort(&branch.context.branch).await {
-                    Err(ResourceError::Busy { .. }) => {}
-                    aborted => return aborted.map(drop),
-                }
-            }
-            sleep(EXIT_POLL_INTERVAL).await;
-        }
-        Err(ResourceError::Busy {
-            branch: branch.context.branch,
-        })
+        roll_back_branch(&self.store, branch.context.branch).await
     }
 
     async fn prepared(&self) -> Result<Arc<BTreeSet<BranchId>>, ResourceError> {

@@ -11,7 +11,6 @@
 //! | `schema.rs` | the test that generates the JSON Schema of both |
 //! | `retry.rs` | whether, and when, an SDK runs its work again |
 //! | `connection.rs` | framing and the handshake |
-//! | `fingerprint.rs` | the server that an application's connection must lead to |
 //! | `database.rs` | a database, and the vote for a branch that the application has prepared |
 //! | `databases.rs` | the list of databases, and the task that opens, checks and removes each |
 //! | `served.rs` | the topics and steps of an open database |
@@ -29,7 +28,6 @@ mod connection;
 mod database;
 mod databases;
 mod duplicates;
-mod fingerprint;
 mod handler;
 mod hooks;
 mod metrics;

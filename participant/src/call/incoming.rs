@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::header::CACHE_CONTROL;
-use http::{HeaderMap, HeaderValue, Method};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use synod_participant_core::call_context::{CallContext, ContextRejection};
 use tracing::Instrument as _;
 
@@ -40,7 +40,7 @@ pub enum RouteMode {
 
 /// A handler's part in its caller's global transaction. Dereferences to [`TransactionHandle`].
 ///
-/// In axum it is an extractor; in a gRPC method, call `IncomingCall::of(&request)`. Taking it makes the handler
+/// In axum and actix-web it is an extractor; in a gRPC method, call `IncomingCall::of(&request)`. Taking it makes the handler
 /// transactional. If the handler succeeds, its branches are prepared, and their votes and those of its nested
 /// calls are sent with the response. If it fails, panics or loses its caller, its branches are rolled back.
 #[derive(Clone, Debug)]
@@ -253,8 +253,7 @@ impl AcceptedCall {
     }
 
     /// Applies an inner layer's mode to the call that an outer layer has attached. Returns `false` if there is none.
-    #[cfg(feature = "axum")]
-    pub(crate) fn declare_attached(extensions: &http::Extensions, route: &str, mode: RouteMode) -> bool {
+    pub(super) fn declare_attached(extensions: &http::Extensions, route: &str, mode: RouteMode) -> bool {
         let attached = extensions.get::<CallExtension>();
         if let Some(attached) = attached
             && mode != RouteMode::Required
@@ -278,9 +277,16 @@ impl AcceptedCall {
     }
 
     /// Returns the handle without marking the handler as transactional.
-    #[cfg(any(feature = "axum", feature = "grpc"))]
-    pub(crate) fn handle(&self) -> TransactionHandle {
+    #[must_use]
+    pub fn handle(&self) -> TransactionHandle {
         self.extension.handle.clone()
+    }
+
+    /// Returns the test of whether an HTTP status reports the handler's success. A browser takes the redirect after its POST for
+    /// one, but a transaction's caller does not.
+    pub fn succeeds_with(&self) -> impl Fn(StatusCode) -> bool + use<> {
+        let is_initiator = matches!(self.role, ServerRole::Initiator(_));
+        move |status| status.is_success() || (status.is_redirection() && is_initiator)
     }
 
     /// Names the call's span after a gRPC method instead of the HTTP method.
@@ -413,6 +419,7 @@ async fn decide(txn: Transaction, failure: Option<String>) -> Result<(), Error> 
     let committing = spawn_on_drop(async move {
         let mut result = txn.commit().await;
         if let Err(Error::InDoubt(in_doubt)) = &result
+            && !in_doubt.is_caused_by_test()
             && let Ok(resolved) = tokio::time::timeout(DEFAULT_RESOLVE_TIMEOUT, in_doubt.resolve()).await
         {
             result = resolved;

@@ -1,6 +1,6 @@
 //! Propagation of a global transaction across a call between services, independent of the transport.
 //!
-//! Applications normally use an adapter: the features `axum`, `reqwest` and `grpc`. This module is for
+//! Applications normally use an adapter: the features `axum`, `actix-web`, `reqwest` and `grpc`. This module is for
 //! writing another one. The request carries the transaction context in the header [`CONTEXT_HEADER`], and the
 //! response carries the votes in [`VOTES_HEADER`]. `proto/proto/synod/v1/call.proto` specifies both.
 //!
@@ -40,6 +40,18 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! # An adapter for an HTTP framework
+//! The adapter for actix-web uses only public items, so it serves as an example. Such an adapter has these parts:
+//!
+//! - **A middleware** keeps the application's [`JoiningRoutes`], and passes each request to [`JoiningRoutes::accept`]. If that
+//!   returns a call, the middleware runs the rest of the application in [`AcceptedCall::serve`], where
+//!   [`AcceptedCall::succeeds_with`] tells success from failure. It gives the response the status from
+//!   [`response_status`](crate::TransactionHandle::response_status), removes any [`VOTES_HEADER`] that the handler has set, and adds
+//!   the returned headers.
+//! - **An extractor** calls [`IncomingCall::extract`].
+//! - **Errors** become responses through [`Problem`].
+//! - **An inbox's route** calls `InboxRoute::respond`, with the feature `inbox-route`.
 
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
@@ -47,7 +59,7 @@ pub mod fuzz;
 mod headers;
 mod incoming;
 mod outgoing;
-#[cfg(any(feature = "axum", feature = "grpc"))]
+mod problem;
 mod routes;
 
 #[cfg(feature = "grpc")]
@@ -55,5 +67,5 @@ pub(crate) use headers::MAX_VOTES_BYTES;
 pub use headers::{CONTEXT_HEADER, VOTES_HEADER};
 pub use incoming::{AcceptedCall, IncomingCall, RouteMode};
 pub use outgoing::OutgoingCall;
-#[cfg(any(feature = "axum", feature = "grpc"))]
-pub(crate) use routes::JoiningRoutes;
+pub use problem::Problem;
+pub use routes::JoiningRoutes;

@@ -3,19 +3,82 @@
 use std::sync::Arc;
 
 use http::HeaderMap;
+use http::request::Parts;
 
-use super::{CONTEXT_HEADER, RouteMode};
+use super::{AcceptedCall, CONTEXT_HEADER, IncomingCall, RouteMode};
+use crate::session::Participant;
 use crate::transaction::Error;
 
-/// Patterns in which `{name}` matches one segment of a path, and `{*name}` the rest. The default accepts every route.
+pub(super) const NO_LAYER: &str = "this route is not under Synod's middleware, such as `participant.axum_layer()`, so it \
+     cannot join a transaction";
+
+/// The routes of an HTTP server that take part in transactions, for a framework's adapter. The default accepts a transaction on
+/// every route. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct JoiningRoutes {
+pub struct JoiningRoutes {
     patterns: Arc<Vec<(String, RouteMode)>>,
     /// Whether the routes that require a transaction are listed too, so that no other route joins.
     is_complete: bool,
 }
 
+/// Request extension that marks a request as having passed the middleware.
+#[derive(Clone, Copy, Debug)]
+struct UnderLayer;
+
 impl JoiningRoutes {
+    /// Lists routes with a mode. Once routes are listed as [`Required`](RouteMode::Required), a request that carries a transaction
+    /// to any unlisted route is rejected.
+    ///
+    /// Each route is a method and a whole path, in which `{name}` matches any one segment and `{*name}` the rest.
+    ///
+    /// # Panics
+    /// Panics if a route lacks its method.
+    #[must_use]
+    pub fn with(mut self, routes: &[&str], mode: RouteMode) -> Self {
+        for route in routes {
+            assert!(
+                route.contains(" /"),
+                "`{route}` is not a route like `POST /stock/{{sku}}`"
+            );
+        }
+        self.add(routes, mode);
+        self
+    }
+
+    /// Checks a request, and returns the call in which its handler must run, if there is one. `pattern` is the router's name for
+    /// the path, if it is known. The request loses its [`CONTEXT_HEADER`], and gains the extensions that
+    /// [`IncomingCall::extract`] reads.
+    ///
+    /// # Errors
+    /// The request must be rejected without running its handler. See [`Participant::accept_call`]. Also
+    /// [`Error::InvalidContext`] if the request carries a transaction to a route that does not join.
+    pub fn accept(
+        &self,
+        participant: &Participant,
+        request: &mut Parts,
+        pattern: Option<&str>,
+    ) -> Result<Option<AcceptedCall>, Error> {
+        let method = &request.method;
+        let route = format!("{method} {}", request.uri.path());
+        let name = pattern.map_or_else(
+            || format!("a {method} route"),
+            |pattern| format!("{method} {pattern}"),
+        );
+        let (route, mode) = self.find(&route, &name, &request.headers)?;
+        request.extensions.insert(UnderLayer);
+        // A nested router has the middleware too. The outer one votes for the call.
+        if AcceptedCall::declare_attached(&request.extensions, route, mode) {
+            return Ok(None);
+        }
+        let call = participant.accept_route(route, mode, method, &request.headers)?;
+        if let Some(call) = &call {
+            call.attach(&mut request.extensions);
+            // A service to which the handler passed this on would join too, and its vote would be lost.
+            request.headers.remove(CONTEXT_HEADER);
+        }
+        Ok(call)
+    }
+
     pub(crate) fn add(&mut self, patterns: &[&str], mode: RouteMode) {
         let added = patterns.iter().map(|pattern| (pattern.to_string(), mode));
         Arc::make_mut(&mut self.patterns).extend(added);
@@ -47,6 +110,34 @@ impl JoiningRoutes {
                 )))
             }
             None => Ok((name, RouteMode::Required)),
+        }
+    }
+}
+
+impl IncomingCall {
+    /// Joins the call of a request that has passed [`JoiningRoutes::accept`].
+    ///
+    /// # Errors
+    /// Returns [`Error::InvalidContext`] if the request is not part of a global transaction, and [`Error::Invalid`] if it has not
+    /// passed the middleware.
+    pub fn extract(extensions: &http::Extensions) -> Result<Self, Error> {
+        Self::extract_optional(extensions)?.ok_or_else(|| {
+            Error::InvalidContext(format!(
+                "missing header `{CONTEXT_HEADER}`: this route must be called inside a global transaction, for \
+                 example with `txn.send(request)`; \
+                 see https://synod.example/blob/main/coordinator/docs/develop/calls.md#what-a-call-needs"
+            ))
+        })
+    }
+
+    /// Like [`extract`](Self::extract), but returns `None` if the request is not part of a global transaction.
+    ///
+    /// # Errors
+    /// Returns [`Error::Invalid`] if the request has not passed the middleware.
+    pub fn extract_optional(extensions: &http::Extensions) -> Result<Option<Self>, Error> {
+        match extensions.get::<UnderLayer>() {
+            Some(_) => Ok(Self::from_extensions(extensions)),
+            None => Err(Error::Invalid(NO_LAYER.to_owned())),
         }
     }
 }

@@ -26,7 +26,7 @@
 //! With the feature `http`, `HttpSink` posts an outbox's messages to a webhook, and `InboxRoute` passes those of any
 //! producer to an inbox.
 
-#[cfg(feature = "http")]
+#[cfg(feature = "inbox-route")]
 mod route;
 #[cfg(feature = "http")]
 mod sink;
@@ -38,7 +38,9 @@ pub(crate) mod wire;
 use crate::inbox::Delivery;
 use crate::inbox::{Inbox, InboxError};
 #[cfg(feature = "http")]
-pub use {crate::access::HttpAccess, route::InboxRoute, sink::HttpSink};
+pub use sink::HttpSink;
+#[cfg(feature = "inbox-route")]
+pub use {crate::access::HttpAccess, route::InboxRoute};
 
 /// How a source reads messages. All processes of a consumer must use the same options, because they determine which
 /// messages are duplicates.

@@ -1,14 +1,11 @@
 //! Passes the CloudEvents of HTTP requests to an inbox.
 
-use std::convert::Infallible;
-use std::task::{Context, Poll};
+use std::fmt::Display;
 
-use axum_core::extract::Request;
-use axum_core::response::{IntoResponse as _, Response};
-use futures::future::BoxFuture;
-use futures::{FutureExt as _, StreamExt as _};
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _};
 use http::header::{ALLOW, CONNECTION, CONTENT_LENGTH, RETRY_AFTER, WWW_AUTHENTICATE};
-use http::{HeaderValue, Method, StatusCode};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
 use synod_participant_core::inbox::{FORCE_ADVICE, ID_CONFLICT};
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 
@@ -44,8 +41,8 @@ pub(super) const TRANSPORT_HEADERS: [&str; 10] = [
 /// Leaves space for the largest message in structured mode, as base64 or as a string with escapes.
 const MAX_REQUEST_BYTES: usize = 4 * MAX_MESSAGE_BODY_BYTES;
 
-/// An axum route that passes [CloudEvents](super) in binary or structured mode to an [`Inbox`], following the HTTP binding
-/// and the webhook specification 1.0. Cheap to clone.
+/// An HTTP route that passes [CloudEvents](super) in binary or structured mode to an [`Inbox`], following the HTTP binding
+/// and the webhook specification 1.0. It is a service for axum, and `actix_web::inbox_route` takes it too. Cheap to clone.
 ///
 /// ```
 /// use synod::cloudevents::{HttpAccess, InboxRoute};
@@ -120,16 +117,20 @@ impl InboxRoute {
         self
     }
 
-    async fn respond(self, request: Request) -> Response {
+    /// Handles a request whose body is a stream of chunks, for a server that has no adapter.
+    pub async fn respond<E: Display>(
+        &self,
+        request: Request<impl Stream<Item = Result<Bytes, E>>>,
+    ) -> Response<String> {
         let origin = request.headers().get("webhook-request-origin").cloned();
         let is_handshake = request.method() == Method::OPTIONS;
         let handled = match self.access.authorize(request.headers(), request.extensions()) {
-            Ok(()) if is_handshake => Ok(StatusCode::NO_CONTENT.into_response()),
+            Ok(()) if is_handshake => Ok(no_content()),
             Ok(()) if request.method() == Method::POST => self.apply(request).await,
             Ok(()) => Err((StatusCode::METHOD_NOT_ALLOWED, "use POST".into())),
             Err(denial) => Err(denial),
         };
-        let mut response = handled.into_response();
+        let mut response = handled.unwrap_or_else(text_response);
         let (status, headers) = (response.status(), response.headers_mut());
         headers.insert(ALLOW, HeaderValue::from_static("OPTIONS, POST"));
         match (status, origin) {
@@ -153,25 +154,36 @@ impl InboxRoute {
         response
     }
 
-    async fn apply(&self, request: Request) -> Result<Response, Rejection> {
+    async fn apply<E: Display>(
+        &self,
+        request: Request<impl Stream<Item = Result<Bytes, E>>>,
+    ) -> Result<Response<String>, Rejection> {
         let is_from_outbox = request.headers().contains_key(ATTEMPT_HEADER);
         let Err(error) = self.inbox.send(vec![self.decode(request).await?]).await else {
-            return Ok(StatusCode::NO_CONTENT.into_response());
+            return Ok(no_content());
         };
         let status = match error.kind {
             SendErrorKind::Unavailable | SendErrorKind::Interrupted => StatusCode::SERVICE_UNAVAILABLE,
             SendErrorKind::Rejected => StatusCode::INTERNAL_SERVER_ERROR,
             SendErrorKind::Permanent => StatusCode::UNPROCESSABLE_ENTITY,
         };
-        let timeout_header = error.is_timeout.then_some([(TIMEOUT_HEADER, "true")]);
         let reason = match is_from_outbox {
             true => error.reason,
             false => advise_other_sender(error.reason),
         };
-        Ok((status, timeout_header, reason).into_response())
+        let mut response = text_response((status, reason));
+        if error.is_timeout {
+            response
+                .headers_mut()
+                .insert(TIMEOUT_HEADER, HeaderValue::from_static("true"));
+        }
+        Ok(response)
     }
 
-    async fn decode(&self, request: Request) -> Result<Delivery, Rejection> {
+    async fn decode<E: Display>(
+        &self,
+        request: Request<impl Stream<Item = Result<Bytes, E>>>,
+    ) -> Result<Delivery, Rejection> {
         let (parts, body) = request.into_parts();
         let text = |name: &str| parts.headers.get(name).and_then(|value| value.to_str().ok());
         let media_type = wire::media_type(text(CONTENT_TYPE).unwrap_or_default());
@@ -189,7 +201,7 @@ impl InboxRoute {
         if declared_bytes.is_some_and(|length| length > MAX_REQUEST_BYTES as u64) {
             return Err(too_large());
         }
-        let (mut chunks, mut body) = (body.into_data_stream(), Vec::new());
+        let (mut chunks, mut body) = (std::pin::pin!(body), Vec::new());
         while let Some(chunk) = chunks.next().await {
             body.extend_from_slice(&chunk.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))?);
             if body.len() > MAX_REQUEST_BYTES {
@@ -225,6 +237,20 @@ impl InboxRoute {
     }
 }
 
+fn no_content() -> Response<String> {
+    let mut response = Response::new(String::new());
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    response
+}
+
+fn text_response((status, text): Rejection) -> Response<String> {
+    let mut response = Response::new(text);
+    *response.status_mut() = status;
+    let media_type = HeaderValue::from_static("text/plain; charset=utf-8");
+    response.headers_mut().insert(CONTENT_TYPE, media_type);
+    response
+}
+
 /// Replaces the advice for a dead letter, which only Synod's outbox has.
 fn advise_other_sender(reason: String) -> String {
     match reason.strip_suffix(FORCE_ADVICE) {
@@ -237,16 +263,18 @@ fn advise_other_sender(reason: String) -> String {
     }
 }
 
-impl tower::Service<Request> for InboxRoute {
-    type Response = Response;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response, Infallible>>;
+#[cfg(feature = "axum")]
+impl tower::Service<axum_core::extract::Request> for InboxRoute {
+    type Response = axum_core::response::Response;
+    type Error = std::convert::Infallible;
+    type Future = futures::future::BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
+    fn poll_ready(&mut self, _: &mut std::task::Context<'_>) -> std::task::Poll<Result<(), Self::Error>> {
+        std::task::Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request) -> Self::Future {
-        self.clone().respond(request).map(Ok).boxed()
+    fn call(&mut self, request: axum_core::extract::Request) -> Self::Future {
+        let (route, request) = (self.clone(), request.map(axum_core::body::Body::into_data_stream));
+        Box::pin(async move { Ok(route.respond(request).await.map(Into::into)) })
     }
 }

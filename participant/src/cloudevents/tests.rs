@@ -277,7 +277,7 @@ fn topic_is_the_origin_unless_the_source_routes_an_outboxs_message_by_its_own() 
 }
 
 #[test]
-#[cfg(feature = "http")]
+#[cfg(feature = "inbox-route")]
 fn http_header_is_unquoted_and_then_percent_decoded_once() {
     for (sent, expected) in [
         ("order%2017", "order 17"),

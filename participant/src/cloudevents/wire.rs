@@ -231,7 +231,7 @@ fn is_plain(byte: u8) -> bool {
 
 /// Decodes the value of an attribute's HTTP header. An older sender may have made it a quoted string, which is undone before the
 /// percent-encoding (CloudEvents HTTP protocol binding, section 3.1.3.2).
-#[cfg(feature = "http")]
+#[cfg(feature = "inbox-route")]
 pub(super) fn decode_header_value(value: &[u8]) -> Vec<u8> {
     let [b'"', quoted @ .., b'"'] = value else {
         return percent_encoding::percent_decode(value).collect();

@@ -84,12 +84,13 @@ impl<P: Deref<Target: AsError<marker::Object> + 'static>> AsError<marker::Pointe
 /// |---|---|
 /// | this library's | conflicts, overload, and an unavailable database, service or coordinator |
 /// | `sqlx::Error` | serialization failures, deadlocks, lock timeouts, broken connections and server restarts |
+/// | those of SeaORM, diesel-async and tokio-postgres, and of their pools | the same; for the last two, once a `DriverDatabase` is open |
 /// | `reqwest::Error` | broken connections and the statuses 502 and 503, but not timeouts |
 /// | `tonic::Status` | broken connections and the codes `ABORTED` and `UNAVAILABLE`, but not timeouts |
 /// | `std::io::Error` | a connection that was refused or broken, or an unexpected end of the data |
 ///
 /// `#[error(transparent)]` hides the wrapped error, and leaves only its source. That is enough except for errors of
-/// other libraries that have none: sqlx's `PoolTimedOut` and `Protocol`, an `io::Error`, and an HTTP or gRPC status.
+/// other libraries that have none: sqlx's `PoolTimedOut` and `Protocol`, Diesel's errors, an `io::Error`, and an HTTP or gRPC status.
 /// Converting between `anyhow::Error` and a boxed error has the same effect. Wrap those with `#[error("{0}")]` and
 /// `#[from]`. Otherwise [`http_status`] reports 500, and [`Participant::transaction`](crate::Participant::transaction)
 /// retries only if the failure was that of a call in the transaction, which it has seen itself.

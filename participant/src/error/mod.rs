@@ -4,7 +4,8 @@ mod barrier;
 mod class;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 mod codes;
-#[cfg(any(feature = "axum", feature = "grpc"))]
+#[cfg(feature = "driver")]
+pub(crate) mod driver;
 pub(crate) mod public;
 mod publish;
 mod resource;

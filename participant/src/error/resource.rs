@@ -297,7 +297,7 @@ impl ResourceError {
     ) -> Result<Self, Box<dyn Error + Send + Sync>> {
         #[cfg(any(feature = "postgres", feature = "mysql"))]
         if let Some(retry_advice @ RetryAdvice::RetryTransaction) =
-            super::caused_by(&*source).and_then(super::sql::retry_advice)
+            super::sql::read_cause(&*source, super::sql::retry_advice).flatten()
         {
             return Ok(Self::Driver { retry_advice, source });
         }

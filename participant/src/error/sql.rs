@@ -1,4 +1,6 @@
-//! Classification of sqlx errors.
+//! Classification of database errors. Those of other libraries are first translated into sqlx's.
+
+use std::error::Error;
 
 use sqlx::error::DatabaseError;
 
@@ -22,34 +24,57 @@ pub(crate) fn retry_advice(error: &sqlx::Error) -> Option<RetryAdvice> {
     }
 }
 
-/// Classifies an error of sqlx, or the source that a transparent wrapper leaves of it.
-pub(super) fn is_transient(error: &(dyn std::error::Error + 'static)) -> Option<bool> {
-    match error.downcast_ref() {
-        Some(error) => Some(retry_advice(error) == Some(RetryAdvice::RetryTransaction)),
-        None => Some(is_transient_at_server(
-            &**error.downcast_ref::<Box<dyn DatabaseError>>()?,
-        )),
+/// Applies `read` to the first error of a database library in the source chain.
+pub(crate) fn read_cause<T>(error: &(dyn Error + 'static), read: impl Fn(&sqlx::Error) -> T) -> Option<T> {
+    chain(error).find_map(|cause| read_one(cause, &read))
+}
+
+/// Applies `read` to an error of a database library, and ignores the error's sources.
+fn read_one<T>(error: &(dyn Error + 'static), read: impl Fn(&sqlx::Error) -> T) -> Option<T> {
+    #[cfg(feature = "sea-orm")]
+    if let Some(error) = super::driver::hidden_by_sea_orm(error) {
+        return Some(read(error));
     }
+    #[cfg(feature = "driver")]
+    if let Some(failure) = super::driver::classify(error) {
+        return Some(read(&failure.into_sqlx()));
+    }
+    error.downcast_ref().map(read)
+}
+
+/// Classifies an error of a database library, or the source that a transparent wrapper leaves of sqlx's.
+pub(super) fn is_transient(error: &(dyn Error + 'static)) -> Option<bool> {
+    let is_retryable = |error: &sqlx::Error| retry_advice(error) == Some(RetryAdvice::RetryTransaction);
+    read_one(error, is_retryable).or_else(|| Some(is_transient_at_server(as_server_error(error)?)))
+}
+
+fn as_server_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a dyn DatabaseError> {
+    Some(&**error.downcast_ref::<Box<dyn DatabaseError>>()?)
 }
 
 /// Puts a label before the message of the database's error in `text`, which describes `error`, if that has such a cause.
-pub(super) fn label_database_message(text: String, error: &(dyn std::error::Error + 'static)) -> String {
-    let cause = chain(error).find_map(|cause| match cause.downcast_ref::<sqlx::Error>() {
-        Some(cause) => cause.as_database_error(),
-        None => Some(&**cause.downcast_ref::<Box<dyn DatabaseError>>()?),
-    });
-    let Some(cause) = cause.filter(|_| !text.contains(DATABASE_ERROR_CODE)) else {
+pub(super) fn label_database_message(text: String, error: &(dyn Error + 'static)) -> String {
+    if text.contains(DATABASE_ERROR_CODE) {
         return text;
-    };
-    let label = database_label(&server_code(cause), cause.table(), cause.constraint());
-    match text.contains(DATABASE_ERROR) {
-        true => text.replacen(DATABASE_ERROR, &label, 1),
-        false => text.replacen(cause.message(), &format!("{label}{}", cause.message()), 1),
     }
+    let labelled = |cause: &dyn DatabaseError| {
+        let label = database_label(&server_code(cause), cause.table(), cause.constraint());
+        match text.contains(DATABASE_ERROR) {
+            true => text.replacen(DATABASE_ERROR, &label, 1),
+            false => text.replacen(cause.message(), &format!("{label}{}", cause.message()), 1),
+        }
+    };
+    let found = chain(error).find_map(|cause| {
+        let of_library = read_one(cause, |cause| cause.as_database_error().map(labelled));
+        of_library
+            .flatten()
+            .or_else(|| as_server_error(cause).map(labelled))
+    });
+    found.unwrap_or(text)
 }
 
 /// Returns PostgreSQL's SQLSTATE, or MySQL's error number.
-fn server_code(error: &dyn DatabaseError) -> String {
+pub(crate) fn server_code(error: &dyn DatabaseError) -> String {
     #[cfg(feature = "mysql")]
     if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
         return error.number().to_string();
@@ -100,7 +125,7 @@ pub(crate) fn is_transient_code(code: &str) -> bool {
 }
 
 /// Returns whether a code means an outage if it occurs before the work, which therefore cannot have caused it.
-#[cfg(feature = "agent")]
+#[cfg(feature = "driver")]
 pub(crate) fn is_outage_before_work(code: &str) -> bool {
     // A standby rejects `SET TRANSACTION READ WRITE` with 0A000.
     code == "0A000" || transient_cause(code).is_some()
@@ -113,14 +138,12 @@ pub(crate) fn is_fault_of_handler(error: &sqlx::Error) -> bool {
         return matches!(error, sqlx::Error::Protocol(_));
     };
     // `max_statement_time`, MySQL's `max_execution_time`, and a write outside the inbox's transaction.
-    #[cfg(feature = "mysql")]
-    if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
-        return [1969, 3024, 1792].contains(&error.number());
-    }
+    let mysql_codes = ["1969", "3024", "1792"];
     // `statement_timeout`, `idle_in_transaction_session_timeout`, `transaction_timeout`, out of memory or locks, and a
     // write outside the inbox's transaction, which does not begin on a read-only server.
-    let codes = ["57014", "25P03", "25P04", "53200", "25006"];
-    error.code().is_some_and(|code| codes.contains(&&*code))
+    let postgres_codes = ["57014", "25P03", "25P04", "53200", "25006"];
+    let code = server_code(error);
+    mysql_codes.contains(&&*code) || postgres_codes.contains(&&*code)
 }
 
 /// Returns whether the error is a serialization failure, or a deadlock in MySQL.
@@ -129,13 +152,7 @@ pub(crate) fn is_conflict(error: &sqlx::Error) -> bool {
         return false;
     };
     // MariaDB's snapshot isolation reports its conflicts with a general SQLSTATE.
-    #[cfg(feature = "mysql")]
-    if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>()
-        && error.number() == 1020
-    {
-        return true;
-    }
-    error.code().as_deref() == Some("40001")
+    ["1020", "1213"].contains(&&*server_code(error)) || error.code().as_deref() == Some("40001")
 }
 
 /// Only an error of the connection or the pool is an outage, after which the statement's effect is unknown.

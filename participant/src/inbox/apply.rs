@@ -15,6 +15,8 @@ use super::store::{InboxStore, digest};
 use super::transactional::{self, TransactionalHandler};
 use super::{Delivery, ExternalHandler, HandlerTransaction, KEPT_TRANSACTION};
 use crate::confinement::{WorkKind, confine};
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+use crate::error::sql::{is_fault_of_handler, is_rejected_login, read_cause};
 use crate::error::text::error_message;
 use crate::error::{BoxError, ErrorClass};
 use crate::outbox::SendError;
@@ -226,8 +228,9 @@ pub fn classify_handler_error(error: BoxError) -> SendError {
     }
     let reason = error_message(&*error);
     #[cfg(any(feature = "postgres", feature = "mysql"))]
-    if let Some(sqlx::Error::Database(cause)) = crate::error::caused_by(&*error)
-        && crate::error::sql::is_rejected_login(&**cause)
+    if read_cause(&*error, |cause| {
+        cause.as_database_error().is_some_and(is_rejected_login)
+    }) == Some(true)
     {
         return SendError::unavailable(format!("the handler cannot log in to a database: {reason}"));
     }
@@ -252,7 +255,7 @@ pub(crate) fn database_unavailable(error: &ResourceError) -> SendError {
 /// Returns whether the same work may succeed later: after a lock wait, a conflict or an outage.
 fn is_transient(error: &(dyn Error + 'static)) -> bool {
     #[cfg(any(feature = "postgres", feature = "mysql"))]
-    if crate::error::caused_by(error).is_some_and(crate::error::sql::is_fault_of_handler) {
+    if read_cause(error, is_fault_of_handler) == Some(true) {
         return false;
     }
     match crate::error::caused_by::<ResourceError>(error) {

@@ -29,25 +29,23 @@ pub trait InboxStore: OutboxStore {
     #[doc(hidden)]
     type Local: DerefMut<Target = Connection<Self>> + Send + 'static;
 
+    /// This store, or the one that it wraps.
+    #[doc(hidden)]
+    type Base: BaseStore;
+
     /// Maximum number of handlers in one transaction.
     #[doc(hidden)]
     const MAX_BATCH_LEN: usize = synod_participant_core::inbox::MAX_BATCH_LEN;
+
+    /// Returns the store for the library's own transactions.
+    #[doc(hidden)]
+    fn base(&self) -> &Self::Base;
 
     /// Returns the maximum number of concurrent local transactions. The default is for a database without connections.
     #[doc(hidden)]
     fn connection_count(&self) -> usize {
         1024
     }
-
-    /// Begins a local transaction. After `timeout`, the database or another process may roll it back.
-    ///
-    /// # Errors
-    /// No transaction was begun.
-    #[doc(hidden)]
-    fn begin_local_within(
-        &self,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<Self::Local, ResourceError>> + Send;
 
     /// Begins the local transaction for one or more deliveries of one topic with distinct identities, and inserts their
     /// missing deduplication rows.
@@ -64,26 +62,6 @@ pub trait InboxStore: OutboxStore {
         deliveries: &[&Delivery],
         timeout: Duration,
     ) -> impl Future<Output = Result<(Self::Local, DedupState), ResourceError>> + Send;
-
-    /// Returns the handle whose branches suit [`record_in_branch`](Self::record_in_branch).
-    #[doc(hidden)]
-    #[must_use]
-    fn for_records(self) -> Self {
-        self
-    }
-
-    /// Like [`begin_deliveries`](Self::begin_deliveries), for one delivery and in a branch. A new row stores the gtid.
-    ///
-    /// # Errors
-    /// The branch must be rolled back.
-    #[doc(hidden)]
-    fn record_in_branch(
-        &self,
-        tx: &mut Self::Transaction,
-        inbox: &str,
-        delivery: &Delivery,
-        gtid: Gtid,
-    ) -> impl Future<Output = Result<DedupState, ResourceError>> + Send;
 
     /// Returns the gtid in a message's committed row, if it has one.
     ///
@@ -141,6 +119,37 @@ pub trait InboxStore: OutboxStore {
         inbox: &str,
         retention: Retention,
     ) -> impl Future<Output = Result<u64, ResourceError>> + Send;
+}
+
+/// A store on whose connections the library also runs transactions of its own, for steps and for the rows of transactional
+/// handlers.
+pub trait BaseStore: InboxStore<Base = Self> {
+    /// Begins a local transaction. After `timeout`, the database or another process may roll it back.
+    ///
+    /// # Errors
+    /// No transaction was begun.
+    fn begin_local_within(
+        &self,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Self::Local, ResourceError>> + Send;
+
+    /// Returns the handle whose branches suit [`record_in_branch`](Self::record_in_branch).
+    #[must_use]
+    fn for_records(self) -> Self {
+        self
+    }
+
+    /// Like [`begin_deliveries`](InboxStore::begin_deliveries), for one delivery and in a branch. A new row stores the gtid.
+    ///
+    /// # Errors
+    /// The branch must be rolled back.
+    fn record_in_branch(
+        &self,
+        tx: &mut Self::Transaction,
+        inbox: &str,
+        delivery: &Delivery,
+        gtid: Gtid,
+    ) -> impl Future<Output = Result<DedupState, ResourceError>> + Send;
 }
 
 /// What [`InboxStore::begin_deliveries`] found.

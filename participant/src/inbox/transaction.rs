@@ -33,6 +33,11 @@ impl<S: InboxStore> HandlerTransaction<S> {
         publish(&store, self, message).await
     }
 
+    #[cfg(feature = "sea-orm")]
+    pub(crate) fn local(&self) -> &S::Local {
+        self.tx.as_ref().expect("held until drop")
+    }
+
     pub(crate) fn local_mut(&mut self) -> &mut S::Local {
         self.tx.as_mut().expect("held until drop")
     }

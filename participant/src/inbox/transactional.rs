@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::apply::{classify_handler_error, database_unavailable, variant};
 use super::hung::HungHandlers;
+use super::store::BaseStore as _;
 use super::{Delivery, InboxStore};
 use crate::error::text::error_message;
 use crate::error::{BoxError, ErrorClass};
@@ -90,7 +91,10 @@ pub(crate) async fn record<S: InboxStore>(
         let cause = error_message(&error);
         SendError::unavailable(format!("cannot begin the message's transaction: {cause}"))
     };
-    let (participant, database) = (database.participant(), database.with(S::for_records));
+    let (participant, database) = (
+        database.participant(),
+        database.map(|store| store.base().clone().for_records()),
+    );
     participant.check_available().map_err(unavailable)?;
     let txn = participant.begin_with(options).map_err(unavailable)?;
     txn.scope()

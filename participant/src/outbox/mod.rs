@@ -129,7 +129,11 @@ pub use error::OutboxError;
 pub(crate) use hints::on_published;
 pub use message::Message;
 pub(crate) use message::{DueTime, check_name};
+#[cfg(feature = "testing")]
+pub(crate) use publish::new_message_id;
 pub(crate) use publish::publish;
+#[cfg(any(feature = "sea-orm", feature = "tokio-postgres"))]
+pub(crate) use publish::publish_with;
 pub(crate) use relay::Relay;
 #[cfg(feature = "http")]
 pub(crate) use sink::DEFAULT_CONCURRENT_RUNS;
@@ -263,6 +267,11 @@ impl<S: OutboxStore> Outbox<S> {
     #[doc(hidden)]
     pub fn run_relay(&self) -> impl Future<Output = Infallible> + use<S> {
         self.relay.clone().run()
+    }
+
+    #[cfg(any(feature = "sea-orm", feature = "tokio-postgres"))]
+    pub(crate) fn store(&self) -> &S {
+        &self.store
     }
 
     pub(crate) fn relay(&self) -> &Relay {

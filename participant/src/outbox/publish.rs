@@ -25,14 +25,23 @@ impl<S: OutboxStore> BranchTransaction<S> {
 pub(crate) async fn publish<S: OutboxStore>(
     store: &S,
     tx: &mut Connection<S>,
+    message: Message,
+) -> Result<MessageId, PublishError> {
+    publish_with(store, message, |id, message| store.publish(tx, id, message)).await
+}
+
+/// Checks a message and gives it an id. `write` then stores it.
+pub(crate) async fn publish_with<Fut: Future<Output = Result<(), PublishError>>>(
+    store: &impl OutboxStore,
     mut message: Message,
+    write: impl FnOnce(MessageId, Message) -> Fut,
 ) -> Result<MessageId, PublishError> {
     message.check()?;
     let (id, topic) = (new_message_id(), message.topic.clone());
     let is_scheduled = message.due.is_some();
     let span = spans::publish(&topic, id);
     trace::headers::write_to_message(&span, &mut message.headers);
-    PendingSpan::new(span).run(store.publish(tx, id, message)).await?;
+    PendingSpan::new(span).run(write(id, message)).await?;
     if !is_scheduled {
         on_published(&store.outbox_tables(), &topic);
     }
@@ -69,7 +78,7 @@ pub(super) async fn publish_many<S: OutboxStore>(
 
 /// Returns a UUIDv7, like a gtid. It starts with the time, so an inbox inserts near the end of its index, however large
 /// that is.
-fn new_message_id() -> MessageId {
+pub(crate) fn new_message_id() -> MessageId {
     let mut random = [0; 10];
     crate::random::fill_random(&mut random);
     MessageId(Gtid::new(WallClock::system().now(), random).to_bytes())

@@ -253,6 +253,10 @@ pub trait OutboxTables: Send + Sync {
     /// a call may release only the first thousand or so of each queue.
     async fn poll(&self, queues: &[(Queue, DeadLetterPolicy)]) -> Result<BTreeSet<Queue>, ResourceError>;
 
+    /// Like [`poll`](Self::poll), releases the first thousand or so of the queue's scheduled messages that are due `within` from now.
+    #[cfg(feature = "testing")]
+    async fn release_early(&self, queue: &Queue, within: Duration) -> Result<(), ResourceError>;
+
     /// See [`ReadRequest`]. The result may end early, with the row that reaches [`MAX_READ_BYTES`].
     async fn read(&self, queue: &Queue, request: &ReadRequest) -> Result<Vec<QueuedMessage>, ResourceError>;
 

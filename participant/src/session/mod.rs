@@ -26,6 +26,8 @@ mod completions;
 mod driver;
 mod handle;
 mod logging;
+#[cfg(feature = "testing")]
+mod next_commit;
 mod participant;
 mod recorder;
 mod resource;
@@ -40,6 +42,8 @@ pub(crate) use attachments::AttachOptions;
 #[cfg(feature = "agent")]
 pub(crate) use attachments::AttachmentOwner;
 pub(crate) use handle::{MAX_WAITING_HOOK_CALLS, SessionHandle, SessionOptions, WorkGuard};
+#[cfg(feature = "testing")]
+pub(crate) use next_commit::{CommitFault, NextCommit};
 pub use participant::{Participant, ParticipantBuilder};
 pub(crate) use recorder::{AttemptResult, HookFailure};
 pub(crate) use shared_branch::{BranchTaskHandle, SharedBranchRegistry, branch_of};

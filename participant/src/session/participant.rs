@@ -39,6 +39,8 @@ const SHUTDOWN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct Participant {
     session: Arc<SessionHandle>,
+    #[cfg(feature = "testing")]
+    pub(crate) next_commit: Arc<super::NextCommit>,
 }
 
 impl std::fmt::Debug for Participant {
@@ -175,7 +177,11 @@ impl ParticipantBuilder {
     /// Panics if called outside a tokio runtime.
     pub fn connect_lazy(self) -> Result<Participant, ConnectError> {
         let session = Arc::new(SessionHandle::start(self.config, self.session)?);
-        Ok(Participant { session })
+        Ok(Participant {
+            session,
+            #[cfg(feature = "testing")]
+            next_commit: Arc::default(),
+        })
     }
 
     #[cfg(feature = "tls")]

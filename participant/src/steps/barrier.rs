@@ -15,6 +15,8 @@ use super::barrier_store::{BarrierRow, BarrierStore};
 use super::json;
 use crate::confinement::{WorkKind, confine};
 use crate::error::BarrierError;
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+use crate::error::sql::{is_conflict, read_cause};
 use crate::inbox::{
     DEFAULT_HANDLER_TIMEOUT, DEFAULT_RETENTION, HandlerTransaction, KEPT_TRANSACTION, MAX_DURATION,
 };
@@ -317,8 +319,7 @@ impl<S: BarrierStore> Barrier<S> {
         #[cfg(any(feature = "postgres", feature = "mysql"))]
         for _ in 1..MAX_LOCK_ATTEMPTS {
             match lock().await {
-                Err(error) if crate::error::caused_by(&error).is_some_and(crate::error::sql::is_conflict) => {
-                }
+                Err(error) if read_cause(&error, is_conflict) == Some(true) => {}
                 result => return result,
             }
         }

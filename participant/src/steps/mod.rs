@@ -98,6 +98,7 @@ use tracing::Instrument as _;
 
 use crate::error::text::error_message;
 use crate::error::{AsError, BoxError};
+use crate::inbox::InboxStore;
 use crate::outbox::store::STEPS_CONSUMER;
 use crate::outbox::{Consumer, Message, Outbox, OutboxError, check_name};
 use crate::resource::BranchContext;
@@ -284,9 +285,12 @@ impl<S: StepStore> StepsBuilder<S> {
 impl<S: StepStore> Steps<S> {
     /// Starts configuring the steps of a service, which are recorded in `database`. They are stored under `name`, so all
     /// processes of the service must use the same one, and services that share a database different ones.
-    pub fn builder(database: &Attached<S>, name: impl Into<String>) -> StepsBuilder<S> {
+    pub fn builder(
+        database: &Attached<impl InboxStore<Base = S>>,
+        name: impl Into<String>,
+    ) -> StepsBuilder<S> {
         StepsBuilder {
-            database: database.clone(),
+            database: database.map(|store| store.base().clone()),
             name: name.into(),
             registry: Registry::new(),
             duplicate: None,

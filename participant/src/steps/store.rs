@@ -10,7 +10,7 @@ use bytes::Bytes;
 use synod_participant_core::step::{Intent, StepId};
 use synod_proto::ids::Gtid;
 
-use crate::inbox::store::InboxStore;
+use crate::inbox::store::BaseStore;
 use crate::outbox::Message;
 use crate::resource::{Connection, ResourceError};
 
@@ -18,7 +18,7 @@ use crate::resource::{Connection, ResourceError};
 ///
 /// This trait is sealed: only the [built-in databases](crate::stores) implement it, and its members are not part of the
 /// public API.
-pub trait StepStore: InboxStore {
+pub trait StepStore: BaseStore {
     /// Returns the handle for the transactions that take rows. They get a connection even if the application's branches
     /// occupy all theirs, since those may be waiting for the step's transaction. They run at `READ COMMITTED`: a
     /// stricter level adds nothing to a row lock, and would cause serialization failures.

@@ -3,6 +3,9 @@
 //! Each has a feature of the same name. [`redb`] is embedded, and enabled by default. Each of
 //! them also stores an [outbox](crate::outbox), an [inbox](crate::inbox) and fencing tokens.
 //!
+//! The SQL stores are built on sqlx. The modules `sea_orm`, `diesel_async` and `tokio_postgres` let an application use those
+//! libraries instead, and `driver` is the interface for another one.
+//!
 //! # URLs and credentials
 //! `open` takes a URL, or `@FILE` for a file that contains one. That file, PostgreSQL's password file, and TLS certificates
 //! and keys are read again for each login. Once the database is open, a failed login is a retryable error. With several
@@ -27,6 +30,10 @@
 //! To avoid that, begin databases in a fixed order, and make calls that may come back before `begin`.
 
 mod copies;
+#[cfg(feature = "diesel-async")]
+pub mod diesel_async;
+#[cfg(feature = "driver")]
+pub mod driver;
 #[cfg(feature = "mysql")]
 pub mod mysql;
 #[cfg(feature = "postgres")]
@@ -34,8 +41,15 @@ pub mod postgres;
 mod rebind;
 #[cfg(feature = "redb")]
 pub mod redb;
+#[cfg(feature = "sea-orm")]
+pub mod sea_orm;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 pub(crate) mod sql;
+#[cfg(feature = "tokio-postgres")]
+pub mod tokio_postgres;
+
+#[cfg(all(feature = "driver", not(any(feature = "postgres", feature = "mysql"))))]
+compile_error!("the features `sea-orm`, `diesel-async` and `driver` also need `postgres` or `mysql`");
 
 use synod_proto::ids::ClusterId;
 

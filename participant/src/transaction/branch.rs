@@ -128,7 +128,7 @@ impl<R: ResourceManager> BranchTransaction<R> {
     }
 
     /// Notes that the application has borrowed the connection, which is the last thing seen before its statement.
-    fn on_statement(&self) {
+    pub(crate) fn on_statement(&self) {
         if self.snapshot_point.is_some() {
             self.pending.on_snapshot();
         }
@@ -234,6 +234,7 @@ impl<R: ResourceManager> Deref for BranchTransaction<R> {
     type Target = Connection<R>;
 
     fn deref(&self) -> &Connection<R> {
+        self.on_statement();
         &self.tx
     }
 }

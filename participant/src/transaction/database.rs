@@ -230,9 +230,16 @@ impl<R: ResourceManager> Attached<R> {
     where
         R: Clone,
     {
-        Self {
-            manager: Arc::new(change(R::clone(&self.manager))),
-            ..self.clone()
+        self.map(|manager| change(manager.clone()))
+    }
+
+    /// Returns a handle to the same database through another resource manager.
+    pub(crate) fn map<T: ResourceManager>(&self, manager: impl FnOnce(&R) -> T) -> Attached<T> {
+        Attached {
+            participant: self.participant.clone(),
+            manager: Arc::new(manager(&self.manager)),
+            id: self.id,
+            label: self.label.clone(),
         }
     }
 }

@@ -26,6 +26,8 @@ use crate::error::{AbortError, BoxError, CompletionError, ErrorClass};
 use crate::locks::{Lock, LockError};
 use crate::panic::panic_message;
 use crate::random::random_u64;
+#[cfg(feature = "testing")]
+use crate::session::CommitFault;
 use crate::session::{AttemptResult, Participant};
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::trace::{PendingSpan, spans};
@@ -37,6 +39,8 @@ const DEFAULT_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const LOCK_AFTER_SNAPSHOT: &str = "a branch above READ COMMITTED may have taken its snapshot before this lock was \
      granted, so it would not see the previous holder's writes; take the lock before the transaction uses a database; \
      see https://synod.example/blob/main/coordinator/docs/concepts/locks.md#take-the-lock-before-you-read";
+
+const LOST_BY_TEST: &str = "the test has dropped the response to this commit";
 
 /// Options for [`Participant::begin_with`] and [`Participant::transaction_with`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -417,6 +421,16 @@ async fn prepare_and_decide(
     batch: PrepareBatch,
     visibility_timeout: Duration,
 ) -> Result<Committed, Error> {
+    // Before the prepare, because a test may end next, and its database cannot be dropped while a branch is prepared.
+    #[cfg(feature = "testing")]
+    if scope.participant().next_commit.take(CommitFault::Abort) {
+        scope.abort_in_background();
+        let cause = AbortCause::new(AbortKind::Requested, "the test has aborted this commit");
+        return Err(Error::Aborted {
+            gtid: scope.gtid(),
+            cause,
+        });
+    }
     let request = scope.prepare(batch).await.and_then(|()| scope.commit_request());
     let request = request.inspect_err(|_| scope.abort_in_background())?;
     let committed = Committed {
@@ -430,7 +444,17 @@ async fn prepare_and_decide(
         return Ok(committed);
     };
     let submitted_at = Instant::now();
-    match scope.participant().session().commit(&commit).await {
+    let decided = scope.participant().session().commit(&commit).await;
+    #[cfg(feature = "testing")]
+    let decided = match decided {
+        Ok(Decision::Committed) if scope.participant().next_commit.take(CommitFault::LostResponse) => {
+            scope.on_decision(&Decision::Committed);
+            let last_status = LOST_BY_TEST.to_owned();
+            Err(RequestError::NoResponse { last_status })
+        }
+        decided => decided,
+    };
+    match decided {
         Ok(decision) => {
             scope.on_decision(&decision);
             commit_result(committed, decision)
@@ -615,6 +639,11 @@ impl InDoubt {
     /// or [`Error::Unknown`].
     pub async fn resolve(&self) -> Result<Committed, Error> {
         Ok(self.decide().await?.wait_until_visible().await)
+    }
+
+    /// Returns whether the application's test wants to see this error, so that the library must not resolve it.
+    pub(crate) fn is_caused_by_test(&self) -> bool {
+        self.last == LOST_BY_TEST
     }
 
     /// Resolves without waiting for any database.

@@ -340,7 +340,7 @@ fn after_step<E: From<Error> + AsError<M>, M>(gtid: Gtid, error: E) -> E {
 /// Commits, and resolves the outcome if the response is lost.
 async fn commit_and_resolve(txn: &Transaction, resolve_timeout: Duration) -> Result<Committed, Error> {
     let in_doubt = match txn.decide().await {
-        Err(Error::InDoubt(in_doubt)) => in_doubt,
+        Err(Error::InDoubt(in_doubt)) if !in_doubt.is_caused_by_test() => in_doubt,
         result => return result,
     };
     let resolved = tokio::time::timeout(resolve_timeout, in_doubt.decide()).await;

@@ -18,6 +18,8 @@ mod etcd;
 mod failover;
 mod fleet;
 mod initiator_kill;
+#[cfg(feature = "libraries")]
+mod libraries;
 mod locks;
 mod messages;
 mod outbox;
@@ -51,6 +53,9 @@ enum ComparisonSubcommand {
     Run(CompareArgs),
     /// Compare purchases across two SQL databases through Synod with hand-written two-phase commit
     Postgres(purchases::PurchaseArgs),
+    /// Compare such purchases through each Rust database library
+    #[cfg(feature = "libraries")]
+    Libraries(libraries::LibraryArgs),
     /// Compare purchases through the SDKs with hand-written two-phase commit
     Sdk(sdk::SdkArgs),
     /// Measure deadlocks, small pools and overload in services that use the Go SDK
@@ -234,6 +239,8 @@ fn main() -> Result<(), ComparisonError> {
             return Runtime::new()?.block_on(messages::rust_program::run());
         }
         ComparisonSubcommand::Postgres(args) => return Runtime::new()?.block_on(purchases::compare(&args)),
+        #[cfg(feature = "libraries")]
+        ComparisonSubcommand::Libraries(args) => return Runtime::new()?.block_on(libraries::compare(&args)),
         ComparisonSubcommand::Initiator(args) => return runtime.block_on(initiator_kill::initiate(&args)),
         ComparisonSubcommand::EtcdLoad(args) => runtime.block_on(etcd::load(&args))?,
         ComparisonSubcommand::DatabasesLoad(args) => runtime.block_on(databases::load(&args))?,

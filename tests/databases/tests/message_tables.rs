@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sqlx::AssertSqlSafe;
-use synod::inbox::store::{DedupState, InboxStore, Retention};
+use synod::inbox::store::{BaseStore, DedupState, InboxStore, Retention};
 use synod::outbox::DeadLetterPolicy::{self, HoldKey, Skip};
 use synod::outbox::store::{
     AdminChange, Failure, MAX_READ_BYTES, OutboxTables, Partitions, QueuedMessage, ReadRequest, RelayResults,
@@ -98,7 +98,7 @@ struct Fixture<S> {
     tables: Arc<dyn OutboxTables>,
 }
 
-impl<S: InboxStore> Fixture<S> {
+impl<S: BaseStore> Fixture<S> {
     async fn new(store: &S) -> Self {
         store.identity(Some(CLUSTER_ID)).await.unwrap();
         let (store, tables) = (store.clone(), store.outbox_tables());

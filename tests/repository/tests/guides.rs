@@ -24,6 +24,8 @@ const RUST: Guide = Guide {
         "examples/shop/services/shipping.rs",
         "tests/databases/tests/mistakes.rs",
         "tests/databases/tests/tutorial.rs",
+        "tests/integration/tests/libraries/guide.rs",
+        "tests/integration/tests/libraries/sqlx_test.rs",
     ],
 };
 

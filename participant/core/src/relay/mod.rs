@@ -121,7 +121,7 @@ pub const NO_RESULT: &str = "the attempt has no result, so the message may have 
                              message may be crashing the process that handles it";
 
 /// The reason that replaces [`NO_RESULT`] if the probe is not sent after all.
-const NOT_SENT: &str = "the attempt was postponed before it began";
+pub const NOT_SENT: &str = "the attempt was postponed before it began";
 
 /// The relay of one queue. See the [module documentation](self).
 #[derive(Clone, Debug)]

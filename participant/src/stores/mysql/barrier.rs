@@ -8,7 +8,7 @@ use synod_proto::ids::UnixMillis;
 use super::message_sql::MySqlMessageSql;
 use super::messages::DIALECT;
 use super::{MySqlDatabase, MySqlTransaction, row_locks};
-use crate::inbox::store::InboxStore as _;
+use crate::inbox::store::{BaseStore as _, InboxStore as _};
 use crate::resource::ResourceError;
 use crate::steps::barrier_store::{BarrierRow, BarrierStore};
 use crate::stores::sql::{

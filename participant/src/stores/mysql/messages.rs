@@ -11,7 +11,7 @@ use super::transaction::HANDLER_DEPTH;
 use super::transaction_sql::script;
 use super::{Isolation, MySqlDatabase, MySqlTransaction, row_locks, termination};
 use crate::inbox::Delivery;
-use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
+use crate::inbox::store::{BaseStore, DedupState, InboxStore, Retention, digest};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
     ConnectionOwner, DEDUP_TIME_COLUMNS, Dialect, QueryResult, SqlConnection as _, SqlValue, Statement,
@@ -149,13 +149,7 @@ impl<'a> DeliveriesSql<'a> {
     }
 }
 
-impl InboxStore for MySqlDatabase {
-    type Local = MySqlTransaction;
-
-    fn connection_count(&self) -> usize {
-        self.inner.sql_store.connections.max_connections
-    }
-
+impl BaseStore for MySqlDatabase {
     async fn begin_local_within(&self, timeout: Duration) -> Result<MySqlTransaction, ResourceError> {
         let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let owner = ConnectionOwner::Library(self.isolation);
@@ -170,6 +164,36 @@ impl InboxStore for MySqlDatabase {
             self.isolation,
             left_ms,
         ))
+    }
+
+    fn for_records(self) -> Self {
+        self.isolation(Isolation::ReadCommitted)
+    }
+
+    async fn record_in_branch(
+        &self,
+        tx: &mut MySqlTransaction,
+        inbox: &str,
+        delivery: &Delivery,
+        gtid: Gtid,
+    ) -> Result<DedupState, ResourceError> {
+        let mut sql = DeliveriesSql::new(inbox, &[delivery]);
+        let begin = std::mem::take(&mut sql.begin);
+        let found = with_timeout(self.inner.sql_store.tables.run_each(tx.pooled(), begin)).await?;
+        Ok(sql.evaluate(tx, &[delivery], found, Some(gtid)))
+    }
+}
+
+impl InboxStore for MySqlDatabase {
+    type Local = MySqlTransaction;
+    type Base = Self;
+
+    fn connection_count(&self) -> usize {
+        self.inner.sql_store.connections.max_connections
+    }
+
+    fn base(&self) -> &Self {
+        self
     }
 
     async fn begin_deliveries(
@@ -197,23 +221,6 @@ impl InboxStore for MySqlDatabase {
         };
         let state = sql.evaluate(&mut tx, deliveries, found, None);
         Ok((tx, state))
-    }
-
-    fn for_records(self) -> Self {
-        self.isolation(Isolation::ReadCommitted)
-    }
-
-    async fn record_in_branch(
-        &self,
-        tx: &mut MySqlTransaction,
-        inbox: &str,
-        delivery: &Delivery,
-        gtid: Gtid,
-    ) -> Result<DedupState, ResourceError> {
-        let mut sql = DeliveriesSql::new(inbox, &[delivery]);
-        let begin = std::mem::take(&mut sql.begin);
-        let found = with_timeout(self.inner.sql_store.tables.run_each(tx.pooled(), begin)).await?;
-        Ok(sql.evaluate(tx, &[delivery], found, Some(gtid)))
     }
 
     async fn transaction_of(&self, inbox: &str, delivery: &Delivery) -> Result<Option<Gtid>, ResourceError> {

@@ -207,7 +207,7 @@ mod publish;
 mod risks;
 mod row_locks;
 mod schema;
-#[cfg(feature = "agent")]
+#[cfg(feature = "driver")]
 mod scripts;
 mod server;
 mod steps;
@@ -279,7 +279,7 @@ struct MySqlInner {
     /// Set once the database has been attached.
     risk_watch: OnceCell<RiskWatch>,
     /// Set once an SDK's handlers may run on MariaDB.
-    #[cfg(feature = "agent")]
+    #[cfg(feature = "driver")]
     handler_risk_watch: OnceCell<RiskWatch>,
 }
 

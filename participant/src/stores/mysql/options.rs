@@ -260,7 +260,7 @@ impl MySqlOptions {
                 lock_owners: KnownOwners::default(),
                 blockers: BlockerCache::default(),
                 risk_watch: OnceCell::new(),
-                #[cfg(feature = "agent")]
+                #[cfg(feature = "driver")]
                 handler_risk_watch: OnceCell::new(),
                 flavor,
                 usage,

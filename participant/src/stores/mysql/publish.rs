@@ -8,8 +8,8 @@ use synod_proto::ids::MessageId;
 
 use super::message_sql::MySqlMessageSql;
 use super::messages::{DIALECT, GRANTS};
-use super::{MySqlDatabase, error_number, row_locks};
-use crate::error::caused_by;
+use super::{MySqlDatabase, row_locks};
+use crate::error::sql::{read_cause, server_code};
 use crate::outbox::store::sealed::Sealed;
 use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of};
 use crate::outbox::{Message, PublishError};
@@ -80,7 +80,7 @@ impl MySqlDatabase {
         lock: Option<Statement>,
         topics: BTreeSet<&str>,
     ) -> Result<BTreeMap<String, Vec<SqlValue>>, PublishError> {
-        let (require_transaction, no_transaction) = self.inner.flavor.require_transaction_sql();
+        let (require_transaction, _) = self.inner.flavor.require_transaction_sql();
         let names = topics.iter().map(|topic| Statement::from(topic.as_bytes()));
         // Not `INSERT … SELECT`, which would lock the subscriptions and the table's auto-increment counter. The
         // limit overrides the connection's `sql_select_limit`.
@@ -96,18 +96,13 @@ impl MySqlDatabase {
             ));
             lock.into_iter().chain([select]).collect()
         };
-        let found = match self
+        let found = self
             .inner
             .sql_store
             .tables
             .run_in_work(tx, GRANTS, statements)
-            .await
-        {
-            Err(error) if caused_by(&error).and_then(error_number) == Some(no_transaction) => {
-                return Err(PublishError::Invalid(NO_TRANSACTION.to_owned()));
-            }
-            found => found?,
-        };
+            .await;
+        let found = found.map_err(|error| self.publish_error(error))?;
         let mut routes = BTreeMap::<_, Vec<_>>::new();
         for [topic, consumer, _nonce] in found.into_arrays() {
             routes.entry(topic.into_text()).or_default().push(consumer);
@@ -117,6 +112,15 @@ impl MySqlDatabase {
                 topic: topic.to_owned(),
             }),
             None => Ok(routes),
+        }
+    }
+
+    pub(super) fn publish_error(&self, error: ResourceError) -> PublishError {
+        let (_, no_transaction) = self.inner.flavor.require_transaction_sql();
+        let code = read_cause(&error, |cause| cause.as_database_error().map(server_code));
+        match code.flatten() == Some(no_transaction.to_string()) {
+            true => PublishError::Invalid(NO_TRANSACTION.to_owned()),
+            false => error.into(),
         }
     }
 

@@ -1,7 +1,10 @@
-//! The [agent's scripts](crate::stores::sql::scripts) on MySQL and MariaDB. Each string is one statement, because drivers
+//! The [scripts](crate::stores::sql::scripts) on MySQL and MariaDB. Each string is one statement, because drivers
 //! reject several by default. They change the session, so the application closes its connection if one fails.
 
-use synod_proto::ids::BranchId;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use synod_proto::ids::{BranchId, MessageId};
 
 use super::flavor::Flavor;
 use super::message_sql::MySqlMessageSql;
@@ -9,15 +12,18 @@ use super::messages::DIALECT;
 use super::phase_two::{PreparedBranch, UNKNOWN_XID};
 use super::risks::inspect_mariadb_replicas;
 use super::transaction_sql::{
-    LOGIN_FINGERPRINT, TransactionSql, handler_xid, record_handler, server_fingerprint,
+    LOGIN_FINGERPRINT, OTHER_SERVER, READ_ONLY_SERVER, TransactionSql, handler_xid, record_handler, script,
+    server_fingerprint,
 };
-use super::{MySqlDatabase, error_number, termination, xid};
+use super::{Isolation, MySqlDatabase, error_number, row_locks, termination, xid};
 use crate::inbox::Delivery;
 use crate::inbox::store::digest;
+use crate::outbox::store::lock_name;
+use crate::outbox::{Message, PublishError};
 use crate::resource::{BranchContext, ResourceError};
 use crate::risk::Usage;
 use crate::stores::sql::scripts::{
-    AppliedMessages, BarrierSql, HealthCheck, MessageIdentity, Record, ScriptStore, Scripts, oldest_time,
+    AppliedMessages, BarrierSql, JoinedScripts, MessageIdentity, Record, ScriptStore, Scripts, oldest_time,
 };
 use crate::stores::sql::{
     BranchName, ConnectionOwner, DEDUP_TIME_COLUMNS, Enlistment, SqlValue, Statement, dedup_times_sql,
@@ -183,7 +189,8 @@ impl ScriptStore for MySqlDatabase {
         Ok(())
     }
 
-    fn health_check(&self) -> Box<dyn HealthCheck> {
+    #[cfg(feature = "agent")]
+    fn health_check(&self) -> Box<dyn crate::stores::sql::scripts::HealthCheck> {
         self.inner.sql_store.health_check()
     }
 
@@ -213,6 +220,47 @@ impl ScriptStore for MySqlDatabase {
         self.inner
             .transaction_sql
             .read_only_scripts(enlistment, context.branch, &name)
+    }
+
+    fn join(&self, mut scripts: Scripts) -> JoinedScripts {
+        // This applies only to the next transaction, so it follows the statement that sets the session up.
+        let isolation = format!("SET TRANSACTION ISOLATION LEVEL {}", self.isolation.sql());
+        scripts.begin.insert(1, isolation);
+        JoinedScripts {
+            begin: script(&scripts.begin),
+            end: script(&scripts.end),
+            before_rollback: Some(scripts.rollback.remove(0)),
+            rollback: script(&scripts.rollback),
+            needs_receipt: true,
+        }
+    }
+
+    fn isolation_level(&self) -> Isolation {
+        self.isolation
+    }
+
+    fn acquire_timeout(&self) -> Duration {
+        self.inner.sql_store.connections.acquire_timeout
+    }
+
+    fn is_stale_connection(&self, message: &str) -> bool {
+        message.contains(READ_ONLY_SERVER) || message.contains(OTHER_SERVER)
+    }
+
+    async fn publish_script(&self, messages: &[(MessageId, Message)]) -> Result<String, PublishError> {
+        let store = &self.inner.sql_store;
+        let keyed = messages.iter().filter(|(_, message)| !message.key.is_empty());
+        let names = BTreeSet::from_iter(keyed.map(|(_, message)| lock_name(&message.topic, &message.key)));
+        let (require_transaction, _) = self.inner.flavor.require_transaction_sql();
+        let mut statements = vec![statement!(require_transaction)];
+        statements.extend((!names.is_empty()).then(|| row_locks::lock_keys_sql(&names)));
+        statements.push(store.insert_for_consumers(messages).await?);
+        let script = DIALECT.literal_sql(&Statement::join("; ", statements));
+        Ok(store.tables.sql(&script))
+    }
+
+    fn explain_publish_error(&self, error: ResourceError) -> PublishError {
+        self.publish_error(error)
     }
 
     async fn prepared_branches(&self) -> Result<Vec<BranchId>, ResourceError> {

@@ -11,7 +11,7 @@ use super::transaction_sql::{record_handler, script};
 use super::{Isolation, MySqlInner};
 use crate::outbox::Message;
 use crate::resource::{BranchContext, ResourceError};
-use crate::stores::sql::{BranchName, PooledConnection, SAVEPOINT, work_error};
+use crate::stores::sql::{BranchName, ConnectionCell, PooledConnection, SAVEPOINT, work_error};
 
 /// See [`base_depth`](crate::stores::sql::SessionSql::base_depth). In a branch, the server rejects `BEGIN`, `COMMIT` and
 /// `ROLLBACK`.
@@ -23,14 +23,14 @@ pub(super) const HANDLER_DEPTH: usize = 32;
 
 /// A local MySQL or MariaDB transaction. Dereferences to the sqlx connection, and rolls back when dropped.
 pub struct MySqlTransaction {
-    connection: Option<PooledConnection<MySqlConnection>>,
+    pub(in crate::stores) connection: ConnectionCell<MySqlConnection>,
     pub(super) store: Arc<MySqlInner>,
     /// `None` outside a branch.
     pub(super) branch: Option<(BranchContext, BranchName)>,
     /// For each new inbox message or barrier request, the statement that records it as applied. Runs after its handler
     /// returns.
     pub(super) applied: VecDeque<String>,
-    pub(super) isolation: Isolation,
+    pub(in crate::stores) isolation: Isolation,
     /// The steps to confirm before the prepare, each with its message.
     pub(super) steps: Vec<(StepId, Option<Message>)>,
     /// The time that the transaction was given when it began.
@@ -60,7 +60,7 @@ impl MySqlTransaction {
             steps: Vec::new(),
             left_ms,
             has_savepoint: branch.is_none(),
-            connection: Some(connection),
+            connection: ConnectionCell::new(connection),
             store,
             branch,
             applied: VecDeque::new(),
@@ -115,9 +115,7 @@ impl MySqlTransaction {
 
     /// Returns the connection for the library's own statements, which are probed.
     pub(super) fn pooled(&mut self) -> &mut PooledConnection<MySqlConnection> {
-        self.connection
-            .as_mut()
-            .expect("the connection is present until taken")
+        self.connection.get_mut()
     }
 
     /// Returns the connection. The caller is responsible for ending the transaction.
@@ -132,17 +130,13 @@ impl Deref for MySqlTransaction {
     type Target = MySqlConnection;
 
     fn deref(&self) -> &MySqlConnection {
-        self.connection
-            .as_deref()
-            .expect("the connection is present until taken")
+        self.connection.get()
     }
 }
 
 impl DerefMut for MySqlTransaction {
     fn deref_mut(&mut self) -> &mut MySqlConnection {
-        self.connection
-            .as_deref_mut()
-            .expect("the connection is present until taken")
+        self.connection.get_mut()
     }
 }
 

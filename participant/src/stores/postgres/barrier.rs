@@ -9,7 +9,7 @@ use synod_participant_core::step::StepId;
 use synod_proto::ids::UnixMillis;
 
 use super::{PostgresDatabase, PostgresTransaction};
-use crate::inbox::store::InboxStore as _;
+use crate::inbox::store::BaseStore as _;
 use crate::resource::ResourceError;
 use crate::steps::barrier_store::{BarrierRow, BarrierStore};
 use crate::stores::sql::{

@@ -9,7 +9,7 @@ use synod_proto::ids::{FencingToken, Gtid, UnixMillis};
 use super::message_sql::{PostgresMessageSql, unnest};
 use super::{Isolation, PostgresDatabase, PostgresTransaction, termination};
 use crate::inbox::Delivery;
-use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
+use crate::inbox::store::{BaseStore, DedupState, InboxStore, Retention, digest};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
     DEDUP_TIME_COLUMNS, Dialect, PooledConnection, Replication as _, SqlConnection as _, SqlValue,
@@ -163,8 +163,34 @@ impl PostgresDatabase {
     }
 }
 
+impl BaseStore for PostgresDatabase {
+    async fn begin_local_within(&self, timeout: Duration) -> Result<PostgresTransaction, ResourceError> {
+        let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        with_timeout(self.begin_protected(|| left_ms, None)).await
+    }
+
+    fn for_records(self) -> Self {
+        self.isolation(Isolation::ReadCommitted)
+    }
+
+    async fn record_in_branch(
+        &self,
+        tx: &mut PostgresTransaction,
+        inbox: &str,
+        delivery: &Delivery,
+        gtid: Gtid,
+    ) -> Result<DedupState, ResourceError> {
+        let found = with_timeout(self.deduplicate(tx.pooled(), inbox, &[delivery], Some(gtid))).await?;
+        if found.is_new.contains(&false) {
+            self.inner.standbys.confirm(tx.pooled()).await?;
+        }
+        Ok(found)
+    }
+}
+
 impl InboxStore for PostgresDatabase {
     type Local = PostgresTransaction;
+    type Base = Self;
 
     /// Each handler is a subtransaction. With more than 64 in one transaction, all queries on the server slow down.
     const MAX_BATCH_LEN: usize = 64;
@@ -173,9 +199,8 @@ impl InboxStore for PostgresDatabase {
         self.inner.sql_store.connections.max_connections
     }
 
-    async fn begin_local_within(&self, timeout: Duration) -> Result<PostgresTransaction, ResourceError> {
-        let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        with_timeout(self.begin_protected(|| left_ms, None)).await
+    fn base(&self) -> &Self {
+        self
     }
 
     async fn begin_deliveries(
@@ -199,24 +224,6 @@ impl InboxStore for PostgresDatabase {
                 Err(error.into())
             }
         }
-    }
-
-    fn for_records(self) -> Self {
-        self.isolation(Isolation::ReadCommitted)
-    }
-
-    async fn record_in_branch(
-        &self,
-        tx: &mut PostgresTransaction,
-        inbox: &str,
-        delivery: &Delivery,
-        gtid: Gtid,
-    ) -> Result<DedupState, ResourceError> {
-        let found = with_timeout(self.deduplicate(tx.pooled(), inbox, &[delivery], Some(gtid))).await?;
-        if found.is_new.contains(&false) {
-            self.inner.standbys.confirm(tx.pooled()).await?;
-        }
-        Ok(found)
     }
 
     async fn transaction_of(&self, inbox: &str, delivery: &Delivery) -> Result<Option<Gtid>, ResourceError> {

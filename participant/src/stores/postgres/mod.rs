@@ -186,7 +186,7 @@ mod publish;
 mod risks;
 mod role;
 mod schema;
-#[cfg(feature = "agent")]
+#[cfg(feature = "driver")]
 mod scripts;
 mod sequences;
 mod standbys;

@@ -1,23 +1,28 @@
-//! The [agent's scripts](crate::stores::sql::scripts) on PostgreSQL. Nothing outlives the transaction, so they
+//! The [scripts](crate::stores::sql::scripts) on PostgreSQL. Nothing outlives the transaction, so they
 //! also work behind a pooler in transaction mode.
 
-use synod_proto::ids::BranchId;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use synod_proto::ids::{BranchId, MessageId};
 
 use super::messages::DIALECT;
 use super::standbys::HAS_STANDBYS;
 use super::transaction_sql::{
-    FORBID_WRITES, SERVER_FINGERPRINT, TransactionSql, end_read_only_work, find_snapshot, forbid_commit, gid,
+    DROPPED_LOGIN, FORBID_WRITES, NOT_PRIMARY, SERVER_FINGERPRINT, TransactionSql, end_read_only_work,
+    find_snapshot, forbid_commit, gid,
 };
-use super::{PgBranchPhase, PostgresDatabase, termination};
+use super::{Isolation, PgBranchPhase, PostgresDatabase, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::digest;
+use crate::outbox::{Message, PublishError};
 use crate::resource::{BranchContext, ResourceError};
 use crate::stores::sql::scripts::{
-    AppliedMessages, BarrierSql, HealthCheck, MessageIdentity, Record, ScriptStore, Scripts, oldest_time,
+    AppliedMessages, BarrierSql, JoinedScripts, MessageIdentity, Record, ScriptStore, Scripts, oldest_time,
 };
 use crate::stores::sql::{
     BranchName, ConnectionOwner, Enlistment, Replication as _, ReplicationError, SqlConnection as _,
-    SqlValue, in_lock_order, termination_delay_ms, time_value, with_timeout,
+    SqlValue, Statement, in_lock_order, statement, termination_delay_ms, time_value, with_timeout,
 };
 
 /// Returns the query for the expressions that `synod_end_work` and the `begin` script evaluate.
@@ -184,7 +189,8 @@ impl ScriptStore for PostgresDatabase {
         "postgres"
     }
 
-    fn health_check(&self) -> Box<dyn HealthCheck> {
+    #[cfg(feature = "agent")]
+    fn health_check(&self) -> Box<dyn crate::stores::sql::scripts::HealthCheck> {
         self.inner.sql_store.health_check()
     }
 
@@ -212,6 +218,65 @@ impl ScriptStore for PostgresDatabase {
         self.inner
             .transaction_sql
             .read_only_scripts(enlistment, context.branch)
+    }
+
+    /// Drivers do not show whether the work has ended its transaction. So the session is read-only between the two scripts, and
+    /// only the transaction itself can write. That setting is committed first, or a rollback would undo it.
+    fn join(&self, scripts: Scripts) -> JoinedScripts {
+        let reset = "RESET default_transaction_read_only";
+        JoinedScripts {
+            begin: format!(
+                "BEGIN; SET default_transaction_read_only = on; COMMIT; BEGIN ISOLATION LEVEL {}; {}",
+                self.isolation.sql(),
+                scripts.begin.join("; ")
+            ),
+            end: format!("{}; {reset}", scripts.end.join("; ")),
+            before_rollback: None,
+            rollback: format!("ROLLBACK; {reset}"),
+            needs_receipt: false,
+        }
+    }
+
+    fn isolation_level(&self) -> Isolation {
+        self.isolation
+    }
+
+    fn acquire_timeout(&self) -> Duration {
+        self.inner.sql_store.connections.acquire_timeout
+    }
+
+    fn is_stale_connection(&self, message: &str) -> bool {
+        message.contains(NOT_PRIMARY) || message.contains(DROPPED_LOGIN)
+    }
+
+    async fn publish_script(&self, messages: &[(MessageId, Message)]) -> Result<String, PublishError> {
+        let store = &self.inner.sql_store;
+        let mut keys = BTreeMap::<_, Vec<Statement>>::new();
+        for (_, message) in messages.iter().filter(|(_, message)| !message.key.is_empty()) {
+            keys.entry(&*message.topic)
+                .or_default()
+                .push(message.key[..].into());
+        }
+        let lock_timeout_ms = self.inner.transaction_sql.lock_timeout_ms;
+        let lock = |(topic, keys): (&str, Vec<Statement>)| {
+            statement!(
+                format!("SELECT synod_lock_keys(?, ARRAY[?], '{lock_timeout_ms}')"),
+                topic,
+                Statement::join(", ", keys)
+            )
+        };
+        let insert = store.insert_for_consumers(messages).await?;
+        let mut script = Statement::join("; ", keys.into_iter().map(lock).chain([insert]));
+        for value in &mut script.values {
+            if let SqlValue::Text(text) = value {
+                *value = (DIALECT.name)(text);
+            }
+        }
+        Ok(store.tables.sql(&DIALECT.literal_sql(&script)))
+    }
+
+    fn needs_confirmation_after(&self, elapsed: Duration) -> bool {
+        self.inner.standbys.needs_confirmation_after(elapsed)
     }
 
     fn needs_confirmation_sql(&self) -> &'static str {

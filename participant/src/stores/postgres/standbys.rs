@@ -39,6 +39,11 @@ impl Standbys {
     pub(super) fn on_configured(&self) {
         self.have_been_configured.store(true, Ordering::Relaxed);
     }
+
+    /// Returns whether a statement that took this long may have waited for a standby.
+    pub(super) fn needs_confirmation_after(&self, elapsed: Duration) -> bool {
+        self.have_been_configured.load(Ordering::Relaxed) || elapsed > SLOW_STATEMENT
+    }
 }
 
 #[tonic::async_trait]
@@ -80,7 +85,7 @@ impl Replication for Standbys {
         connection: &mut dyn SqlConnection,
         elapsed: Duration,
     ) -> Result<(), ReplicationError> {
-        if self.have_been_configured.load(Ordering::Relaxed) || elapsed > SLOW_STATEMENT {
+        if self.needs_confirmation_after(elapsed) {
             self.confirm(connection).await?;
         }
         Ok(())

@@ -107,7 +107,7 @@ impl DeadlineSettings {
     }
 
     /// Returns the assignments of [`set_timeouts`](Self::set_timeouts) as names and values in turn.
-    #[cfg(feature = "agent")]
+    #[cfg(feature = "driver")]
     pub(super) fn assignments(&self, delay_ms: u64) -> Vec<String> {
         let mut assignments = Vec::new();
         for (timeout, &configured_ms) in &self.timeouts {

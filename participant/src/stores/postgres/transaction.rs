@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use super::{Isolation, PostgresDatabase, PostgresInner, transaction_sql};
 use crate::resource::{BranchContext, ResourceError, RetryAdvice};
 use crate::stores::sql::{
-    ConnectionOwner, PooledConnection, Replication as _, SqlConnection as _, SqlValue, with_timeout,
-    work_error,
+    ConnectionCell, ConnectionOwner, PooledConnection, Replication as _, SqlConnection as _, SqlValue,
+    with_timeout, work_error,
 };
 
 /// See [`base_depth`](crate::stores::sql::SessionSql::base_depth). After fewer failures than this, all statements fail.
@@ -19,14 +19,14 @@ pub(super) const BASE_DEPTH: usize = 3;
 
 /// A local PostgreSQL transaction. Dereferences to the sqlx connection, and rolls back when dropped.
 pub struct PostgresTransaction {
-    connection: Option<PooledConnection<PgConnection>>,
+    pub(in crate::stores) connection: ConnectionCell<PgConnection>,
     pub(super) store: Arc<PostgresInner>,
     pub(super) context: Option<BranchContext>,
     /// The time that the transaction was given when it began.
     left_ms: u64,
     /// Whether the current work began with a savepoint. Work that has its transaction to itself needs none.
     has_savepoint: bool,
-    pub(super) isolation: Isolation,
+    pub(in crate::stores) isolation: Isolation,
     /// Confirms steps as part of the prepare.
     pub(super) confirm_sql: String,
 }
@@ -65,7 +65,7 @@ impl PostgresDatabase {
             return Err(ResourceError::Unavailable("the server is read-only".into()));
         }
         Ok(PostgresTransaction {
-            connection: Some(connection),
+            connection: ConnectionCell::new(connection),
             store: inner.clone(),
             context: None,
             left_ms: left_ms(),
@@ -145,9 +145,7 @@ impl PostgresTransaction {
 
     /// Returns the connection for the library's own statements, which are probed.
     pub(super) fn pooled(&mut self) -> &mut PooledConnection<PgConnection> {
-        self.connection
-            .as_mut()
-            .expect("the connection is present until taken")
+        self.connection.get_mut()
     }
 
     /// Returns the connection. The caller is responsible for ending the transaction.
@@ -162,17 +160,13 @@ impl Deref for PostgresTransaction {
     type Target = PgConnection;
 
     fn deref(&self) -> &PgConnection {
-        self.connection
-            .as_deref()
-            .expect("the connection is present until taken")
+        self.connection.get()
     }
 }
 
 impl DerefMut for PostgresTransaction {
     fn deref_mut(&mut self) -> &mut PgConnection {
-        self.connection
-            .as_deref_mut()
-            .expect("the connection is present until taken")
+        self.connection.get_mut()
     }
 }
 

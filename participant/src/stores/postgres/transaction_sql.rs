@@ -59,7 +59,7 @@ pub(super) const SERVER_FINGERPRINT: &str = "(date_part('epoch', pg_postmaster_s
 pub(crate) const NOT_PRIMARY: &str = "the application is not connected to the writable primary that its agent uses, or that has just restarted";
 
 /// Part of the error that `session_user` raises once the role has been dropped.
-#[cfg(feature = "agent")]
+#[cfg(feature = "driver")]
 pub(crate) const DROPPED_LOGIN: &str = "invalid role OID";
 
 /// How long a changed setting lasts.
@@ -368,7 +368,7 @@ fn publish_snapshot(tag: u64) -> String {
 }
 
 /// Returns a query that has a row if the branch has run [`publish_snapshot`] with effect.
-#[cfg(feature = "agent")]
+#[cfg(feature = "driver")]
 pub(super) fn find_snapshot(tag: u64) -> String {
     format!(
         "SELECT 1 FROM pg_catalog.pg_lock_status() WHERE locktype = 'advisory' \
@@ -378,7 +378,7 @@ pub(super) fn find_snapshot(tag: u64) -> String {
 
 /// Checks the work of an application's read-only route. It repeats the check of the tag in `synod_finish_work`, because such
 /// a route needs no access to Synod's routines.
-#[cfg(feature = "agent")]
+#[cfg(feature = "driver")]
 pub(super) fn end_read_only_work(tag: u64) -> String {
     format!(
         "{PERMIT_COMMIT} SELECT current_setting('synod: this connection belongs to another scope, run the end script where \

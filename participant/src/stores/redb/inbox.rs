@@ -21,7 +21,7 @@ use super::snapshot::{Snapshot, failed};
 use super::system_tables::{MAX_SWEEP_ROWS, last_number, millis, numbered_key};
 use super::{LocalTransaction, RedbDatabase, RedbTransaction};
 use crate::inbox::Delivery;
-use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
+use crate::inbox::store::{BaseStore, DedupState, InboxStore, Retention, digest};
 use crate::resource::ResourceError;
 
 const APPLIED_NAME: &str = "synod:inbox";
@@ -30,11 +30,28 @@ const APPLIED: ByteTable = TableDefinition::new(APPLIED_NAME);
 const TIMES: ByteTable = TableDefinition::new(TIMES_NAME);
 pub(super) const HORIZONS: ByteTable = TableDefinition::new("synod:inbox_horizon");
 
-impl InboxStore for RedbDatabase {
-    type Local = LocalTransaction;
-
+impl BaseStore for RedbDatabase {
     async fn begin_local_within(&self, _timeout: Duration) -> Result<LocalTransaction, ResourceError> {
         self.begin_local()
+    }
+
+    async fn record_in_branch(
+        &self,
+        tx: &mut Box<RedbTransaction>,
+        inbox: &str,
+        delivery: &Delivery,
+        gtid: Gtid,
+    ) -> Result<DedupState, ResourceError> {
+        self.deduplicate(tx, inbox, &[delivery], Some(gtid)).await
+    }
+}
+
+impl InboxStore for RedbDatabase {
+    type Local = LocalTransaction;
+    type Base = Self;
+
+    fn base(&self) -> &Self {
+        self
     }
 
     async fn begin_deliveries(
@@ -46,16 +63,6 @@ impl InboxStore for RedbDatabase {
         let mut tx = self.begin_local()?;
         let state = self.deduplicate(&mut tx, inbox, deliveries, None).await?;
         Ok((tx, state))
-    }
-
-    async fn record_in_branch(
-        &self,
-        tx: &mut Box<RedbTransaction>,
-        inbox: &str,
-        delivery: &Delivery,
-        gtid: Gtid,
-    ) -> Result<DedupState, ResourceError> {
-        self.deduplicate(tx, inbox, &[delivery], Some(gtid)).await
     }
 
     async fn transaction_of(&self, inbox: &str, delivery: &Delivery) -> Result<Option<Gtid>, ResourceError> {

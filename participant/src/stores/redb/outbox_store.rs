@@ -252,6 +252,17 @@ impl OutboxTables for RedbOutboxTables {
         Ok(ready)
     }
 
+    #[cfg(feature = "testing")]
+    async fn release_early(&self, queue: &Queue, within: Duration) -> Result<(), ResourceError> {
+        let (queue, within_ms) = (
+            queue.clone(),
+            u64::try_from(within.as_millis()).unwrap_or(u64::MAX),
+        );
+        self.0
+            .write_system_tables(move |tx, now| write::release_due(tx, &queue, now.plus(within_ms)))
+            .await
+    }
+
     async fn read(&self, queue: &Queue, request: &ReadRequest) -> Result<Vec<QueuedMessage>, ResourceError> {
         let (queue, request) = (queue.clone(), request.clone());
         self.query(move |tables, now| tables.read(&queue, &request, now))

@@ -7,10 +7,13 @@ mod branch_name;
 mod checkout;
 mod commit_marker;
 mod connection;
+mod connection_cell;
 mod connector;
 mod copies;
 mod database;
 mod delete_by_key;
+#[cfg(feature = "driver")]
+pub(crate) mod enlistment;
 mod foreign_branches;
 #[cfg(feature = "agent")]
 mod health;
@@ -33,7 +36,7 @@ mod savepoint;
 mod schema;
 #[cfg(all(test, feature = "agent"))]
 pub(super) mod script_samples;
-#[cfg(feature = "agent")]
+#[cfg(feature = "driver")]
 pub(crate) mod scripts;
 mod server_check;
 mod slots;
@@ -53,6 +56,9 @@ pub(super) use commit_marker::{insert_marker_if_sql, insert_marker_sql};
 #[cfg(feature = "postgres")]
 pub(super) use connection::escape_nul;
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
+pub(super) use connection_cell::ConnectionCell;
+#[cfg(feature = "sea-orm")]
+pub(super) use connection_cell::SharedConnection;
 pub(super) use connector::{AfterConnect, Connector};
 pub(crate) use database::AgentLimits;
 pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
@@ -86,6 +92,8 @@ pub use savepoint::Savepoint;
 pub(super) use schema::with_checksum;
 pub(super) use schema::{Migrations, Migrator, OpenMode, SchemaVersion};
 pub(super) use server_check::{CheckSettings, DataLossPolicy, ServerAccess};
+#[cfg(feature = "driver")]
+pub(super) use slots::Slot;
 pub(super) use slots::Slots;
 #[cfg(feature = "postgres")]
 pub(super) use statement::unindexed;
@@ -95,11 +103,13 @@ pub(crate) use tables::SystemTables;
 pub(super) use tables::record_restore_count;
 pub(super) use termination::termination_delay_ms;
 pub(super) use url::{Driver, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
-#[cfg(feature = "mysql")]
+#[cfg(any(feature = "mysql", feature = "driver"))]
 pub(crate) use work::Enlistment;
-pub(super) use work::{ConnectionOwner, SAVEPOINT, release_sql, work_error};
+#[cfg(any(feature = "postgres", feature = "driver"))]
+pub(super) use work::error_code;
 #[cfg(feature = "postgres")]
-pub(super) use work::{error_code, is_deallocated};
+pub(super) use work::is_deallocated;
+pub(super) use work::{ConnectionOwner, SAVEPOINT, release_sql, work_error};
 
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{Gtid, UnixMillis};

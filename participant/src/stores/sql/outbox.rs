@@ -234,6 +234,12 @@ impl OutboxTables for SqlOutboxTables {
         self.polls.poll(queues).await
     }
 
+    #[cfg(feature = "testing")]
+    async fn release_early(&self, queue: &Queue, within: Duration) -> Result<(), ResourceError> {
+        let time = self.sql.after(super::duration_value(Some(within)).into());
+        self.polls.release_due_at(queue, time).await
+    }
+
     async fn read(&self, queue: &Queue, request: &ReadRequest) -> Result<Vec<QueuedMessage>, ResourceError> {
         self.polls
             .waiting_rows(queue, request.policy)

@@ -119,7 +119,7 @@ impl Polls {
                  EXISTS (SELECT 1 FROM ? WHERE ? AND is_held = TRUE), polled.* FROM (?) AS polled"
             ),
             sql.indexed("synod_outbox", "by_order"),
-            self.is_due(queue),
+            is_due_at(queue, self.now()),
             self.waiting_rows(queue, state.policy)
                 .select_due_retries("sequence", 1),
             sql.has_failures(queue),
@@ -142,7 +142,7 @@ impl Polls {
         }
         state.has_held_rows = has_held_rows;
         let Queue { consumer, topic } = queue;
-        if has_due_scheduled && let Err(error) = self.release_due(queue).await {
+        if has_due_scheduled && let Err(error) = self.release_due_at(queue, self.now()).await {
             tracing::warn!(consumer, topic, %error, "cannot release the queue's due messages; retrying");
         }
         let mut is_ready = has_due_scheduled || has_due_retry || first.is_some();
@@ -161,23 +161,18 @@ impl Polls {
         is_ready
     }
 
-    fn is_due(&self, queue: &Queue) -> Statement {
-        let now = self.database.dialect().messages.now();
-        statement!(
-            format!("? AND {IS_ACTIVE} AND deliver_at <= ?"),
-            in_queue(queue),
-            now
-        )
+    fn now(&self) -> Statement {
+        self.database.dialect().messages.now()
     }
 
-    async fn release_due(&self, queue: &Queue) -> Result<(), ResourceError> {
+    pub(super) async fn release_due_at(&self, queue: &Queue, time: Statement) -> Result<(), ResourceError> {
         let sql = self.database.dialect().messages;
         let select = statement!(
             format!(
                 "SELECT sequence, id FROM ? WHERE ? ORDER BY deliver_at, sequence LIMIT {MAX_STATEMENT_ROWS}"
             ),
             sql.indexed("synod_outbox", "by_order"),
-            self.is_due(queue)
+            is_due_at(queue, time)
         );
         let due = self.database.run_messaging(vec![select]).await?;
         let due = Vec::from_iter(due.into_arrays().map(decode_row_id));
@@ -197,4 +192,12 @@ impl Polls {
     fn queues(&self) -> MutexGuard<'_, BTreeMap<Queue, PolledQueue>> {
         self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn is_due_at(queue: &Queue, time: Statement) -> Statement {
+    statement!(
+        format!("? AND {IS_ACTIVE} AND deliver_at <= ?"),
+        in_queue(queue),
+        time
+    )
 }

@@ -106,7 +106,7 @@ pub(in crate::stores) struct ConnectionPool<C: Connection> {
     finishing: Arc<Slots>,
     leases: Arc<Slots>,
     steps: Arc<Slots>,
-    pub(super) acquire_timeout: Duration,
+    pub(in crate::stores) acquire_timeout: Duration,
 }
 
 /// Builds a timeout error.
@@ -278,6 +278,7 @@ where
         *state.count_mut(purpose) += 1;
         PooledConnection {
             base_depth: depth(&idle.connection),
+            open_savepoint_count: 0,
             is_out_of_savepoint_names: false,
             connection: Some(idle.connection),
             id: idle.id,
@@ -358,6 +359,8 @@ pub(in crate::stores) struct PooledConnection<C: Connection> {
     pub(super) was_idle: bool,
     /// At least [`SessionSql::base_depth`].
     base_depth: usize,
+    /// The savepoints of SeaORM that may have begun, and have not been seen to end.
+    pub(in crate::stores) open_savepoint_count: usize,
     /// Set if the connection must be replaced after its transaction.
     is_out_of_savepoint_names: bool,
     is_silent: bool,
@@ -495,7 +498,7 @@ where
 
     /// Returns whether sqlx has ended exactly the nested transactions that it began.
     pub(super) fn is_at_base_depth(&self) -> bool {
-        depth(&**self) == self.base_depth
+        depth(&**self) == self.base_depth && self.open_savepoint_count == 0
     }
 
     /// Returns the connection to the pool. It must have no open transaction or statement in progress.

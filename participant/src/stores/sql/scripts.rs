@@ -1,18 +1,26 @@
-//! The SQL that the [agent](crate::agent) hands out, and that an application runs on its own connection (T24).
+//! The SQL that runs on an application's own connection (T24). The agent hands it out to an SDK, and the library passes it to
+//! a [driver](crate::stores::driver).
 //!
 //! Each check is a statement that fails. The agent does not take the application's word that a script has run: it requires
 //! a receipt, or looks for the prepared branch or the committed row itself.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
 use sqlx::Connection;
 use synod_participant_core::step::StepId;
 use synod_participant_core::step::barrier::StepState;
-use synod_proto::ids::{BranchId, UnixMillis};
+use synod_proto::ids::{BranchId, MessageId, UnixMillis};
 
+#[cfg(feature = "agent")]
 pub(crate) use super::health::HealthCheck;
 use super::{
-    Dialect, Enlistment, SqlConnection, SqlStore, SystemDatabase as _, horizon_sql, state_name, statement,
+    Dialect, Enlistment, Isolation, MESSAGE_COLUMNS, SqlConnection, SqlStore, SqlValue, Statement,
+    SystemDatabase as _, horizon_sql, is_on_side, published_values, state_name, statement,
 };
 use crate::inbox::Delivery;
+use crate::outbox::store::{Side, source_of};
+use crate::outbox::{Message, PublishError};
 use crate::resource::{BranchContext, ResourceError};
 use crate::steps::barrier_store::BarrierRow;
 
@@ -25,6 +33,17 @@ pub(crate) struct Scripts {
     /// Replaces `end` after a failure. Its first statement may fail. Empty if a plain `ROLLBACK` does.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) rollback: Vec<String>,
+}
+
+/// [`Scripts`] for a driver, which sends each of them in one round trip.
+pub(crate) struct JoinedScripts {
+    pub(in crate::stores) begin: String,
+    pub(in crate::stores) end: String,
+    /// Precedes `rollback`, and may fail.
+    pub(in crate::stores) before_rollback: Option<String>,
+    pub(in crate::stores) rollback: String,
+    /// Whether a driver can take one statement's response for another's, so that `end` and `rollback` need a receipt.
+    pub(in crate::stores) needs_receipt: bool,
 }
 
 /// The rows that commit with the work of a handler.
@@ -59,6 +78,10 @@ pub(crate) struct AppliedMessages {
     pub(crate) horizon: UnixMillis,
 }
 
+#[cfg_attr(
+    not(feature = "agent"),
+    expect(dead_code, reason = "drivers need only a part")
+)]
 #[tonic::async_trait]
 pub(crate) trait ScriptStore: Send + Sync {
     /// Returns `postgres` or `mysql`.
@@ -74,6 +97,7 @@ pub(crate) trait ScriptStore: Send + Sync {
     async fn fingerprint(&self) -> Result<[i64; 2], ResourceError>;
 
     /// Returns the check that decides whether the agent reports the database as available.
+    #[cfg(feature = "agent")]
     fn health_check(&self) -> Box<dyn HealthCheck>;
 
     /// Returns the scripts of a branch. `end` prepares it.
@@ -85,6 +109,30 @@ pub(crate) trait ScriptStore: Send + Sync {
 
     /// Returns the scripts of a read-only route. `end` rolls back.
     fn read_only_scripts(&self, enlistment: Enlistment, context: &BranchContext) -> Scripts;
+
+    /// Joins scripts for a driver, and gives their transaction this handle's isolation level.
+    fn join(&self, scripts: Scripts) -> JoinedScripts;
+
+    fn isolation_level(&self) -> Isolation;
+
+    /// Returns how long a transaction may wait for a connection.
+    fn acquire_timeout(&self) -> Duration;
+
+    /// Returns whether a `begin` script has failed with this message because its connection must be replaced.
+    fn is_stale_connection(&self, message: &str) -> bool;
+
+    /// Returns a script that publishes one or more messages in the transaction in which it runs.
+    async fn publish_script(&self, messages: &[(MessageId, Message)]) -> Result<String, PublishError>;
+
+    /// Converts the error of that script.
+    fn explain_publish_error(&self, error: ResourceError) -> PublishError {
+        error.into()
+    }
+
+    /// Returns whether a prepare or a commit that took this long needs [confirmation](Self::confirm_prepare).
+    fn needs_confirmation_after(&self, _elapsed: Duration) -> bool {
+        false
+    }
 
     /// Returns an expression that is 1 if a prepare needs [confirmation](Self::confirm_prepare), and otherwise 0.
     fn needs_confirmation_sql(&self) -> &'static str {
@@ -209,6 +257,43 @@ where
             }
         }
         Ok(applied)
+    }
+
+    /// Returns the statement that inserts each message once for each consumer of its topic. A script cannot return the consumers,
+    /// so they are read on one of the store's connections.
+    pub(in crate::stores) async fn insert_for_consumers(
+        &self,
+        messages: &[(MessageId, Message)],
+    ) -> Result<Statement, PublishError> {
+        let dialect = self.dialect();
+        let topics = BTreeSet::from_iter(messages.iter().map(|(_, message)| &*message.topic));
+        let topics = topics.into_iter().map(|topic| (dialect.name)(topic).into());
+        let select = statement!(
+            "SELECT topic, consumer FROM synod_outbox_subscription WHERE topic IN (?) AND ? ORDER BY topic, consumer",
+            Statement::join(", ", topics),
+            is_on_side(Side::Outbox)
+        );
+        let found = self
+            .run_check(self.tables.sql(&dialect.literal_sql(&select)))
+            .await;
+        let mut routes = BTreeMap::<_, Vec<SqlValue>>::new();
+        for [topic, consumer] in found.map_err(ResourceError::from)?.into_arrays() {
+            routes.entry(topic.into_text()).or_default().push(consumer);
+        }
+        let (source, mut rows) = (source_of(self.identity().resource), Vec::new());
+        for (id, message) in messages {
+            let topic = &message.topic;
+            let no_route = || PublishError::NoRoute { topic: topic.clone() };
+            let body = message.body[..].into();
+            let values = published_values(dialect.messages, &source, &id.to_string(), message, body);
+            for consumer in routes.get(topic).ok_or_else(no_route)? {
+                rows.push(statement!("(?, ?)", consumer.clone(), values.clone()));
+            }
+        }
+        Ok(statement!(
+            format!("INSERT INTO synod_outbox ({MESSAGE_COLUMNS}, deliver_at) VALUES ?"),
+            Statement::join(", ", rows)
+        ))
     }
 
     /// Fails if the pool's last check found the server read-only, so that the application is given no work for it.

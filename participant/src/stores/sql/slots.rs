@@ -28,13 +28,13 @@ struct SlotState {
 }
 
 /// The right to one connection, or a place in the queue for it. Dropping it gives that up.
-pub(super) struct Slot {
+pub(in crate::stores) struct Slot {
     slots: Arc<Slots>,
     ticket: SlotTicket,
 }
 
 impl Slots {
-    pub(super) fn new(count: usize) -> Arc<Self> {
+    pub(in crate::stores) fn new(count: usize) -> Arc<Self> {
         Arc::new(Self {
             queue: Mutex::new(SlotQueue::new(count)),
             created_at: Instant::now(),
@@ -47,14 +47,14 @@ impl Slots {
     }
 
     /// See [`SlotQueue::is_overloaded`].
-    pub(super) fn is_overloaded(&self, gtid: Gtid, time_limit: Duration) -> bool {
+    pub(in crate::stores) fn is_overloaded(&self, gtid: Gtid, time_limit: Duration) -> bool {
         let mut queue = self.queue();
         let ticket = issue_ticket(&mut queue, Some(gtid));
         queue.is_overloaded(self.now(), ticket, time_limit)
     }
 
     /// Waits for a slot. Cancel safe.
-    pub(super) async fn acquire(self: &Arc<Self>, branch: Option<BranchId>) -> Slot {
+    pub(in crate::stores) async fn acquire(self: &Arc<Self>, branch: Option<BranchId>) -> Slot {
         let (slot, granted) = {
             let mut queue = self.queue();
             let ticket = issue_ticket(&mut queue, branch.map(|branch| branch.gtid));
@@ -84,7 +84,7 @@ impl Slots {
     }
 
     /// See [`SlotQueue::reserve_for_callees`].
-    pub(super) fn reserve_for_callees(self: &Arc<Self>) {
+    pub(in crate::stores) fn reserve_for_callees(self: &Arc<Self>) {
         self.queue().reserve_for_callees(self.now());
         let slots = self.clone();
         tokio::spawn(async move {
@@ -96,7 +96,7 @@ impl Slots {
     }
 
     /// See [`WaitSource::pool_holders`](crate::resource::WaitSource::pool_holders).
-    pub(super) fn holders_ahead_of(&self, waiter: BranchId) -> Option<Vec<Gtid>> {
+    pub(in crate::stores) fn holders_ahead_of(&self, waiter: BranchId) -> Option<Vec<Gtid>> {
         let queue = self.queue();
         queue
             .waiters_of(waiter.gtid)

@@ -24,12 +24,9 @@ use crate::resource::ResourceError;
 pub(in crate::stores) enum ConnectionOwner {
     /// The library may change the session at will, and reads the results of its statements.
     Library(Isolation),
-    /// An SDK runs the agent's scripts and cannot react to their results. The connection then returns to the application's pool,
+    /// An SDK or a [driver](crate::stores::driver) runs the scripts and cannot react to their results. The connection then returns to the application's pool,
     /// whose settings and isolation level the scripts must preserve.
-    #[cfg_attr(
-        not(feature = "agent"),
-        expect(dead_code, reason = "only the agent writes scripts")
-    )]
+    #[cfg_attr(not(feature = "driver"), expect(dead_code, reason = "nothing runs scripts"))]
     Application(Enlistment),
 }
 
@@ -40,7 +37,7 @@ pub(crate) struct Enlistment {
     pub(crate) tag: u64,
     /// Numbers for the agent's login and its server, which the application's connection must share (T11).
     pub(crate) fingerprint: [i64; 2],
-    #[cfg(feature = "agent")]
+    #[cfg(feature = "driver")]
     pub(crate) left_ms: u64,
 }
 
@@ -118,8 +115,7 @@ where
         script: impl FnOnce(&Self, u64) -> String,
     ) -> Result<(), sqlx::Error> {
         if !self.is_at_base_depth() {
-            let text =
-                "a nested `begin` failed or its future was dropped, after which sqlx rolls back too much";
+            let text = "a nested transaction is still open, or its `begin` failed or was dropped, after which sqlx rolls back too much";
             return Err(sqlx::Error::Protocol(text.to_owned()));
         }
         let nonce = new_nonce();

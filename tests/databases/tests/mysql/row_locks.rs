@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use sqlx::Row as _;
 use synod::MessageId;
-use synod::inbox::InboxStore as _;
+use synod::inbox::store::{BaseStore as _, InboxStore as _};
 use synod::outbox::OutboxStore as _;
 use synod::outbox::{Message, Queue};
 use synod::resource::FencingStore as _;

@@ -1,6 +1,6 @@
 //! The library reports only what the synchronous standbys have (T25).
 
-use synod::inbox::InboxStore as _;
+use synod::inbox::store::{BaseStore as _, InboxStore as _};
 use synod::resource::{FinishResult, ResourceError, ResourceManager as _};
 use synod::steps::{Barrier, BarrierError, StepId, StepStore as _};
 use synod::stores::postgres::{PostgresDatabase, PostgresOptions};

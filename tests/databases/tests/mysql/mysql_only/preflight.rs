@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sqlx::Row as _;
 use synod::BoxError;
-use synod::inbox::store::InboxStore as _;
+use synod::inbox::store::BaseStore as _;
 use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::resource::{FinishResult, ResourceManager as _};
 use synod::stores::mysql::{MySqlDatabase, MySqlOptions};

@@ -10,7 +10,7 @@ use crate::actors::service::{CallWork, Leg, LegKind};
 use std::rc::Rc;
 use std::time::Duration;
 use synod::inbox::Delivery;
-use synod::inbox::store::InboxStore as _;
+use synod::inbox::store::{BaseStore as _, InboxStore as _};
 use synod::outbox::SendError;
 use synod::resource::ResourceManager as _;
 use synod_participant_core::inbox::{InboxAction, decide};

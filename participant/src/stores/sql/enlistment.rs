@@ -1,14 +1,22 @@
-//! The [fingerprint](ScriptStore::fingerprint) of a database's current server. While the application uses the database,
-//! it is kept fresh in the background, so that opening a scope needs no query.
+//! Begins and abandons transactions on the application's own connections, for the agent and for the library's
+//! [drivers](crate::stores::driver).
+//!
+//! Their scripts contain the [fingerprint](ScriptStore::fingerprint) of the database's current server. While the application
+//! uses the database, that is kept fresh in the background, so that a transaction needs no query for it.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use synod_proto::ids::BranchId;
 use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::resource::{ResourceError, TaskLease};
-use crate::stores::sql::scripts::ScriptStore;
+use super::scripts::ScriptStore;
+use super::{BranchTag, Enlistment};
+use crate::random::random_u64;
+use crate::resource::{ResourceError, ResourceManager, TaskLease};
+use crate::task_lease::SHORT_TTL;
 
 /// After a restart or failover of the server, the application's transactions fail for at most this long.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -19,9 +27,51 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(800);
 const KEEP_FRESH: Duration = Duration::from_secs(10);
 
 /// For this long after the agent has moved to another server, an application on a different one is not misconfigured.
+#[cfg(feature = "agent")]
 const SWITCHOVER_PERIOD: Duration = Duration::from_secs(60);
 
-pub(super) struct Fingerprints<S> {
+/// How often, and at what interval, a rollback waits for a terminated connection to end.
+const EXIT_POLL_COUNT: u32 = 100;
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Enlistment {
+    /// Draws a tag for a transaction that has this much time left.
+    pub(crate) fn new(fingerprint: [i64; 2], left: Duration) -> Self {
+        Self {
+            // 15 hexadecimal digits fit in PostgreSQL's `application_name`, beside the deadline and the gtid.
+            tag: random_u64() >> 4,
+            fingerprint,
+            // A server takes 0 for no limit.
+            left_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1),
+        }
+    }
+
+    /// Replaces the tag by the one under which the deadlock detector looks for a branch.
+    pub(crate) fn of_branch(self, branch: BranchId) -> Self {
+        let BranchTag(tag) = BranchTag::of(branch);
+        Self { tag, ..self }
+    }
+}
+
+/// Frees the locks of a branch that has not voted, whatever its connection is doing.
+pub(crate) async fn roll_back_branch(
+    store: &(impl ScriptStore + ResourceManager),
+    branch: BranchId,
+) -> Result<(), ResourceError> {
+    // A prepare that is under way must end before the rollback can find it.
+    for _ in 0..EXIT_POLL_COUNT {
+        if !store.terminate(BranchTag::of(branch).0).await? {
+            match store.abort(&branch).await {
+                Err(ResourceError::Busy { .. }) => {}
+                aborted => return aborted.map(drop),
+            }
+        }
+        sleep(EXIT_POLL_INTERVAL).await;
+    }
+    Err(ResourceError::Busy { branch })
+}
+
+pub(crate) struct Fingerprints<S> {
     store: S,
     latest: watch::Sender<Option<KnownFingerprint>>,
     used_at: std::sync::Mutex<Instant>,
@@ -36,19 +86,23 @@ struct KnownFingerprint {
     changed_at: Option<Instant>,
 }
 
-impl<S: ScriptStore> Fingerprints<S> {
-    pub(super) fn new(store: S) -> Self {
-        Self {
+impl<S: ScriptStore + ResourceManager> Fingerprints<S> {
+    /// Also returns the task that keeps them fresh.
+    pub(crate) fn start(store: S) -> (Arc<Self>, AbortOnDropHandle<()>) {
+        let lease = store.task_lease("identify the server", SHORT_TTL);
+        let fingerprints = Arc::new(Self {
             store,
             latest: watch::Sender::default(),
             used_at: Instant::now().into(),
             reading: Mutex::default(),
-        }
+        });
+        let refreshing = tokio::spawn(fingerprints.clone().refresh(lease));
+        (fingerprints, AbortOnDropHandle::new(refreshing))
     }
 
-    /// Runs until it is dropped. One agent continues while all are idle, because reading also recovers the handlers that a
+    /// Runs until it is dropped. One process continues while all are idle, because reading also recovers the handlers that a
     /// crash of the server has left with their locks.
-    pub(super) async fn refresh(self: Arc<Self>, lease: TaskLease) {
+    async fn refresh(self: Arc<Self>, lease: TaskLease) {
         loop {
             let is_used = self.used_at().elapsed() < KEEP_FRESH;
             if is_used || lease.is_due().await {
@@ -62,7 +116,7 @@ impl<S: ScriptStore> Fingerprints<S> {
         }
     }
 
-    pub(super) fn mark_used(&self) {
+    pub(crate) fn mark_used(&self) {
         *self.used_at() = Instant::now();
     }
 
@@ -71,11 +125,11 @@ impl<S: ScriptStore> Fingerprints<S> {
     }
 
     /// Returns the fingerprint, unless the server has not confirmed it recently.
-    pub(super) fn recent(&self) -> Option<[i64; 2]> {
+    pub(crate) fn recent(&self) -> Option<[i64; 2]> {
         self.known(MAX_AGE).map(|known| known.value)
     }
 
-    pub(super) async fn get(&self) -> Result<[i64; 2], ResourceError> {
+    pub(crate) async fn get(&self) -> Result<[i64; 2], ResourceError> {
         self.mark_used();
         match self.recent() {
             Some(value) => Ok(value),
@@ -84,8 +138,9 @@ impl<S: ScriptStore> Fingerprints<S> {
     }
 
     /// Returns whether the agent has recently moved to another server, or is still looking for the new primary.
-    pub(super) async fn is_switching_over(&self) -> bool {
-        match timeout(MAX_AGE, self.read(Duration::ZERO)).await {
+    #[cfg(feature = "agent")]
+    pub(crate) async fn is_switching_over(&self) -> bool {
+        match tokio::time::timeout(MAX_AGE, self.read(Duration::ZERO)).await {
             Ok(Ok(known)) => known
                 .changed_at
                 .is_some_and(|at| at.elapsed() < SWITCHOVER_PERIOD),

@@ -1,6 +1,9 @@
 //! An in-process coordinator for an application's tests (feature `testing`). With this coordinator or with
 //! `synod dev`, [`vote`] lets a stub vote, and [`call_route`] lets a test call a route that joins.
 //!
+//! [`Published`] lists what the code has published, [`consume`] runs a handler, and [`run_due`] waits for messages, confirms and
+//! cancels. [`abort_next_commit`] and [`leave_next_commit_in_doubt`] make a commit fail.
+//!
 //! ```
 //! use synod::stores::redb::RedbDatabase;
 //!
@@ -20,6 +23,8 @@
 //! # }
 //! ```
 
+mod messages;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -33,8 +38,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tower::{Service, ServiceExt as _};
 
 use crate::error::{BoxError, ConnectError};
-use crate::session::Participant;
+use crate::session::{CommitFault, Participant};
 use crate::transaction::Error;
+
+pub use messages::{Published, consume, run_due, run_due_within};
 
 /// How long [`call_route`] waits for the route's writes to become visible, if the commit has returned before.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -102,6 +109,18 @@ impl Coordinator {
             .connect()
             .await
     }
+}
+
+/// Makes the next commit of this participant fail with [`Error::Aborted`]. That error is not retryable, so it
+/// reaches the code that has called [`Participant::transaction`]. Steps are then cancelled.
+pub fn abort_next_commit(participant: &Participant) {
+    participant.next_commit.set(CommitFault::Abort);
+}
+
+/// Lets the next commit of this participant succeed, but report [`Error::InDoubt`], as if its response had been lost.
+/// [`Participant::transaction`] returns that error without resolving it. A transaction that has done nothing is not affected.
+pub fn leave_next_commit_in_doubt(participant: &Participant) {
+    participant.next_commit.set(CommitFault::LostResponse);
 }
 
 /// Returns the headers with which a stub's 2xx response votes to commit, given the method and the headers of the request.
