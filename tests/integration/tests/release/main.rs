@@ -12,6 +12,15 @@ async fn packages_with_a_new_address_and_version_work_in_empty_projects() {
 }
 
 #[tokio::test]
+async fn binary_and_libraries_from_a_git_url_and_from_packages_commit_a_transaction() {
+    succeed(shell(
+        Path::new(ROOT),
+        "tests/integration/tests/release/installation",
+    ))
+    .await;
+}
+
+#[tokio::test]
 async fn notices_cover_the_crates_and_their_c_libraries() {
     let directory = tempfile::tempdir().unwrap();
     succeed(shell(directory.path(), &format!("{ROOT:?}/.ci/notices ."))).await;
