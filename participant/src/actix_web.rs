@@ -273,6 +273,13 @@ pub fn error_response<M>(error: &(impl AsError<M> + ?Sized)) -> HttpResponse {
     respond(Problem::in_handler(error))
 }
 
+/// Converts an error like [`error_response`], for a handler that returns `actix_web::Result`, as in `.map_err(into_error)?`.
+///
+/// `ErrorInternalServerError` would instead hide that a conflict can be retried, and would send the error's text to any client.
+pub fn into_error<M>(error: impl AsError<M>) -> actix_web::Error {
+    as_error(error_response(&error))
+}
+
 /// Returns a route for all methods that passes CloudEvents to an inbox, as in `App::new().route("/events", inbox_route(events))`.
 ///
 /// actix-web does not pass client certificates on, so [`HttpAccess`](crate::cloudevents::HttpAccess)`::Senders` denies every request.

@@ -38,8 +38,8 @@
 //!
 //! # Rejections
 //! The layer, the extractor and [`Error`] respond with `application/problem+json` (RFC 9457), and with the status that
-//! [`http_status`](crate::http_status) returns. Only a caller in the transaction gets the error's text. Any other client gets a reference, under
-//! which the service logs the error. [`error_response`] does the same for an error of your own type.
+//! [`http_status`](crate::http_status) returns. Only a caller in the transaction gets the error's text. Any other client gets
+//! a reference, under which the service logs the error. [`error_response`] does the same for an error of your own type.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -280,8 +280,9 @@ impl IntoResponse for Error {
     }
 }
 
-/// Responds with an error's [`http_status`](crate::http_status). A caller in the transaction gets the error's text. Any other client gets only a
-/// reference, under which the error is logged, because the text can name hosts, tables and other users' transactions.
+/// Responds with an error's [`http_status`](crate::http_status). A caller in the transaction gets the error's text. Any other
+/// client gets only a reference, under which the error is logged, because the text can name hosts, tables and other users'
+/// transactions.
 ///
 /// Use it for the errors of Synod, sqlx and reqwest. Respond to a refusal, such as "out of stock", with your own message.
 pub fn error_response<M>(error: &impl AsError<M>) -> Response {

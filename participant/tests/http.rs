@@ -690,7 +690,7 @@ async fn only_routes_under_the_layer_read_a_context() {
     for path in ["/required", "/optional"] {
         let txn = fixture.caller.participant.begin();
         let response = txn.send(fixture.post(&address, path)).await.unwrap();
-        assert_problem(response, 500, "not under `participant.axum_layer()`").await;
+        assert_problem(response, 500, "not under Synod's middleware").await;
     }
 }
 

@@ -61,6 +61,10 @@ pub(crate) struct BrokerMessage {
 
 /// Passes the name and value of each header of a delivery in binary mode to `put`. The names of the attributes start with
 /// `prefix`.
+#[cfg_attr(
+    not(any(test, feature = "http", feature = "kafka", feature = "rabbitmq")),
+    expect(dead_code, reason = "an inbox's route only decodes")
+)]
 pub(crate) fn encode(prefix: &str, delivery: &Delivery, mut put: impl FnMut(&str, &str)) {
     let is_attribute = |name: &str| [EVENT_TYPE_HEADER, SUBJECT_HEADER].contains(&name);
     let mut content_type = None;

@@ -22,8 +22,8 @@ use crate::resource::ResourceError;
 /// This trait is sealed: only the [built-in databases](crate::stores) implement it, and its members are not part of the
 /// public API.
 pub trait BarrierStore: InboxStore {
-    /// Begins a local transaction like [`begin_local_within`](crate::inbox::store::BaseStore::begin_local_within), and waits for the lock on
-    /// a step. Returns its row and the horizon.
+    /// Begins a local transaction like [`begin_local_within`](crate::inbox::store::BaseStore::begin_local_within), and waits
+    /// for the lock on a step. Returns its row and the horizon.
     ///
     /// # Errors
     /// No transaction was begun.

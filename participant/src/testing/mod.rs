@@ -111,8 +111,8 @@ impl Coordinator {
     }
 }
 
-/// Makes the next commit of this participant fail with [`Error::Aborted`]. That error is not retryable, so it
-/// reaches the code that has called [`Participant::transaction`]. Steps are then cancelled.
+/// Makes the next commit of this participant fail with [`Error::Aborted`]. That error is not retryable, so it reaches the
+/// code that has called [`Participant::transaction`]. Steps are then cancelled.
 pub fn abort_next_commit(participant: &Participant) {
     participant.next_commit.set(CommitFault::Abort);
 }

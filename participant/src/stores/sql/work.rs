@@ -24,8 +24,8 @@ use crate::resource::ResourceError;
 pub(in crate::stores) enum ConnectionOwner {
     /// The library may change the session at will, and reads the results of its statements.
     Library(Isolation),
-    /// An SDK or a [driver](crate::stores::driver) runs the scripts and cannot react to their results. The connection then returns to the application's pool,
-    /// whose settings and isolation level the scripts must preserve.
+    /// An SDK or a [driver](crate::stores::driver) runs the scripts and cannot react to their results. The connection then
+    /// returns to the application's pool, whose settings and isolation level the scripts must preserve.
     #[cfg_attr(not(feature = "driver"), expect(dead_code, reason = "nothing runs scripts"))]
     Application(Enlistment),
 }

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use sqlx::{Executor as _, PgPool};
+use sqlx::{ConnectOptions as _, Executor as _, PgPool};
 use synod::BoxError;
 use synod::inbox::{Delivery, HandlerTransaction, Inbox};
 use synod::outbox::{Consumer, Message, Outbox};
@@ -38,7 +38,8 @@ async fn commit_aborts_or_ends_in_doubt_on_request(pool: PgPool) -> Result<(), B
     pool.execute("CREATE TABLE orders (id TEXT)").await?;
     let coordinator = Coordinator::start().await?;
     let synod = coordinator.participant().await?;
-    let db = synod.attach(PostgresDatabase::open_pool(&pool).await?).await?;
+    let url = pool.connect_options().to_url_lossy();
+    let db = synod.attach(PostgresDatabase::open(url.as_str()).await?).await?;
     let place = async |id: &str| {
         let placing = synod.transaction(async |txn| {
             let mut tx = txn.begin(&db).await?;

@@ -87,11 +87,12 @@ pub(crate) async fn callee_joins_through_actix_web<L: Library>(
         stock: web::Data<Db<L>>,
         txn: IncomingCall,
         name: web::Path<String>,
-    ) -> HttpResponse {
-        match stock.run(&txn, &insert(&name)).await {
-            Ok(()) => HttpResponse::Ok().finish(),
-            Err(error) => synod::actix_web::error_response(&error),
-        }
+    ) -> actix_web::Result<HttpResponse> {
+        stock
+            .run(&txn, &insert(&name))
+            .await
+            .map_err(synod::actix_web::into_error)?;
+        Ok(HttpResponse::Ok().finish())
     }
     async fn count<L: Library>(stock: web::Data<Db<L>>, txn: IncomingCall) -> HttpResponse {
         stock.run(&txn, "SELECT count(*) FROM effects").await.unwrap();
