@@ -35,7 +35,7 @@ pub(super) struct ConsoleArgs {
     /// Show the bodies of dead letters, which include the input and output of steps.
     #[arg(long)]
     show_bodies: bool,
-    /// Keep the history of transactions in this directory. Otherwise, the latest 15,000 or so are kept in memory.
+    /// Keep the history of transactions in this directory. Otherwise, the latest 12,000 or so are kept in memory.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Delete transactions from the history after this many days.

@@ -47,8 +47,9 @@ const CACHE_BYTES: usize = 32 << 20;
 /// The history has labels and error messages, so only its owner may read it.
 const FILE_MODE: u32 = 0o600;
 
-/// Bytes of file per byte of rows: pages are a third to half full, and the file doubles when it grows.
-const FILE_OVERHEAD: u64 = 6;
+/// Bytes of file per byte of rows: pages are a third to half full, freed ones are not reused at once, and the file doubles when it
+/// grows.
+const FILE_OVERHEAD: u64 = 7;
 
 /// Bytes of a row besides its strings and its value.
 const ROW_BYTES: usize = 24;
@@ -146,7 +147,7 @@ impl HistoryStore {
         })
     }
 
-    /// Creates a store for about 15,000 transactions, which ends with the process.
+    /// Creates a store for about 12,000 transactions, which ends with the process.
     pub(crate) fn in_memory() -> Self {
         let limits = HistoryLimits {
             max_age: Duration::MAX,
