@@ -276,6 +276,7 @@ pub fn error_response<M>(error: &(impl AsError<M> + ?Sized)) -> HttpResponse {
 /// Converts an error like [`error_response`], for a handler that returns `actix_web::Result`, as in `.map_err(into_error)?`.
 ///
 /// `ErrorInternalServerError` would instead hide that a conflict can be retried, and would send the error's text to any client.
+#[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
 pub fn into_error<M>(error: impl AsError<M>) -> actix_web::Error {
     as_error(error_response(&error))
 }
