@@ -282,7 +282,7 @@ where
     }
 
     /// Runs a query that looks for the row of an earlier commit. A row counts only once it will survive a failover (T25).
-    #[cfg(feature = "postgres")]
+    #[cfg(any(feature = "postgres", feature = "driver"))]
     pub(in crate::stores) async fn find_commit(
         &self,
         select: &str,

@@ -12,7 +12,7 @@ pub(in crate::stores) trait Replication: Send + Sync {
     ///
     /// Use the connection that has written or read the data. After a failover, another may lead to a server without it.
     #[cfg_attr(
-        not(feature = "postgres"),
+        not(any(feature = "postgres", feature = "driver")),
         expect(dead_code, reason = "only PostgreSQL can confirm")
     )]
     async fn confirm(&self, connection: &mut dyn SqlConnection) -> Result<(), ReplicationError>;
