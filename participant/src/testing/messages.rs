@@ -17,7 +17,7 @@ use crate::outbox::{
 use crate::resource::ResourceError;
 use crate::transaction::AsDatabase;
 
-/// The consumer for which [`Published`] keeps messages. It has no relay.
+/// The consumer for which [`PublishedMessages`] keeps messages. It has no relay.
 const RECORDER: &str = "synod-testing";
 
 /// How long [`run_due`] waits while nothing finishes.
@@ -32,13 +32,13 @@ const RELEASE_COUNT: u64 = 256;
 /// ```
 /// use synod::outbox::{Message, Outbox};
 /// use synod::stores::redb::RedbDatabase;
-/// use synod::testing::Published;
+/// use synod::testing::PublishedMessages;
 ///
 /// # #[tokio::main]
 /// # async fn main() -> Result<(), synod::BoxError> {
 /// # let directory = tempfile::tempdir()?;
 /// let db = RedbDatabase::open(directory.path().join("orders.redb"))?;
-/// let published = Published::watch(&db, &["orders.placed"]).await?;
+/// let published = PublishedMessages::watch(&db, &["orders.placed"]).await?;
 ///
 /// let mut tx = db.begin_local()?;
 /// Outbox::builder(&db).open().await?.publish(&mut tx, Message::new("orders.placed", "T1")).await?;
@@ -48,11 +48,11 @@ const RELEASE_COUNT: u64 = 256;
 /// # Ok(())
 /// # }
 /// ```
-pub struct Published {
+pub struct PublishedMessages {
     tables: Arc<dyn OutboxTables>,
 }
 
-impl Published {
+impl PublishedMessages {
     /// Subscribes to these topics, so that publishing to them needs no other consumer. Other consumers still get their messages.
     ///
     /// # Errors
@@ -82,14 +82,14 @@ impl Published {
     }
 }
 
-impl std::fmt::Debug for Published {
+impl std::fmt::Debug for PublishedMessages {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Published").finish_non_exhaustive()
+        f.debug_struct("PublishedMessages").finish_non_exhaustive()
     }
 }
 
 /// Runs the inbox's handler for a message once, and returns when its effect has committed. The message is a [`Message`] that the
-/// test builds, or a [`Delivery`] from [`Published`]. A delivery that has been applied already is a duplicate, and has no effect.
+/// test builds, or a [`Delivery`] from [`PublishedMessages`]. A delivery that has been applied already is a duplicate, and has no effect.
 ///
 /// # Errors
 /// Returns the handler's error, with the kind that decides whether a relay would retry it.

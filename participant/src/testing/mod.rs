@@ -1,7 +1,7 @@
 //! An in-process coordinator for an application's tests (feature `testing`). With this coordinator or with
 //! `synod dev`, [`vote`] lets a stub vote, and [`call_route`] lets a test call a route that joins.
 //!
-//! [`Published`] lists what the code has published, [`consume`] runs a handler, and [`run_due`] waits for messages, confirms and
+//! [`PublishedMessages`] lists what the code has published, [`consume`] runs a handler, and [`run_due`] waits for messages, confirms and
 //! cancels. [`abort_next_commit`] and [`leave_next_commit_in_doubt`] make a commit fail.
 //!
 //! ```
@@ -41,7 +41,7 @@ use crate::error::{BoxError, ConnectError};
 use crate::session::{CommitFault, Participant};
 use crate::transaction::Error;
 
-pub use messages::{Published, consume, run_due, run_due_within};
+pub use messages::{PublishedMessages, consume, run_due, run_due_within};
 
 /// How long [`call_route`] waits for the route's writes to become visible, if the commit has returned before.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);

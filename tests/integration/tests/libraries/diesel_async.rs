@@ -46,7 +46,9 @@ macro_rules! library {
             }
 
             fn connect(database: &Self::Database) -> BoxFuture<'_, Result<Box<dyn Session>, BoxError>> {
-                Box::pin(async { Ok(Box::new(Pooled(database.pool().acquire().await?)) as Box<dyn Session>) })
+                Box::pin(async {
+                    Ok(Box::new(PooledSession(database.pool().acquire().await?)) as Box<dyn Session>)
+                })
             }
 
             fn publish_locally<'a>(
@@ -124,9 +126,9 @@ library!(
     |url, size| { bb8::Pool::builder().max_size(size).build(manager(url)).await }
 );
 
-struct Pooled<P>(P);
+struct PooledSession<P>(P);
 
-impl<P: DerefMut<Target: Session> + Send> Session for Pooled<P> {
+impl<P: DerefMut<Target: Session> + Send> Session for PooledSession<P> {
     fn run<'a>(&'a mut self, sql: &'a str) -> Work<'a> {
         self.0.run(sql)
     }

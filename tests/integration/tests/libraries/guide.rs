@@ -7,7 +7,7 @@ use sea_orm::{ActiveModelTrait as _, DatabaseConnection, EntityTrait as _, Set, 
 use synod::outbox::{Message, Outbox};
 use synod::stores::driver::DriverDatabase;
 use synod::stores::postgres::PostgresDatabase;
-use synod::testing::{Coordinator, Published};
+use synod::testing::{Coordinator, PublishedMessages};
 use synod::{Attached, BoxError, IncomingCall};
 use synod_conformance::PrivateServer;
 
@@ -37,7 +37,7 @@ async fn with_sea_orm() -> Result<(), BoxError> {
     });
     reserving.await?;
 
-    let published = Published::watch(&db, &["stock.counted"]).await?;
+    let published = PublishedMessages::watch(&db, &["stock.counted"]).await?;
     let outbox = Outbox::builder(&db).open().await?;
 
     let tx = orm.begin().await?;

@@ -8,7 +8,7 @@ use synod::BoxError;
 use synod::inbox::{Delivery, HandlerTransaction, Inbox};
 use synod::outbox::{Consumer, Message, Outbox};
 use synod::stores::postgres::PostgresDatabase;
-use synod::testing::{self, Coordinator, Published};
+use synod::testing::{self, Coordinator, PublishedMessages};
 use synod_conformance::PrivateServer;
 
 /// The attribute reads `DATABASE_URL`, so the tests run in a process of their own.
@@ -90,7 +90,7 @@ async fn delayed_messages_run_without_waiting(pool: PgPool) -> Result<(), BoxErr
         .consumer(Consumer::new("expiry", inbox).topic("unpaid"))
         .open()
         .await?;
-    let published = Published::watch(&db, &["unpaid"]).await?;
+    let published = PublishedMessages::watch(&db, &["unpaid"]).await?;
     let mut tx = pool.begin().await?;
     for (id, hours) in [("T1", 1), ("T2", 3), ("poison", 5)] {
         outbox

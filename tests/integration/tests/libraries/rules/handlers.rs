@@ -7,7 +7,7 @@ use futures::future::join_all;
 use synod::inbox::{Delivery, HandlerTransaction, Inbox};
 use synod::outbox::{Consumer, Message, Outbox, Sink as _};
 use synod::steps::{Barrier, Step, StepContext, StepId, Steps};
-use synod::testing::{Published, consume, run_due};
+use synod::testing::{PublishedMessages, consume, run_due};
 use synod::{BoxError, Transaction};
 use synod_conformance::PrivateServer;
 use synod_processes::STEP_TIMEOUT;
@@ -28,7 +28,7 @@ pub(crate) async fn message_is_published_with_its_transaction<L: Library>(
 ) -> Result<(), BoxError> {
     let shop = Shop::<L>::start(server, Settings::DEFAULT).await;
     let orders = &shop.orders.attached;
-    let published = Published::watch(orders, &["placed"]).await?;
+    let published = PublishedMessages::watch(orders, &["placed"]).await?;
     let outbox = Outbox::builder(orders).open().await?;
     let binary = Vec::from_iter((0..=255).cycle().take(200_000));
     for commits in [false, true] {
@@ -87,7 +87,7 @@ pub(crate) async fn handler_takes_effect_once<L: Library>(
 
     let shop = Shop::<L>::start(server, Settings::DEFAULT).await;
     let stock = &shop.stock.attached;
-    let shipped = Published::watch(stock, &["shipped"]).await?;
+    let shipped = PublishedMessages::watch(stock, &["shipped"]).await?;
     let open = || {
         Inbox::builder(stock, "shipping")
             .handle("placed", ship::<L>)
