@@ -37,6 +37,9 @@ const DELAY_WITHOUT_COORDINATOR: Duration = Duration::from_secs(5);
 const NO_COORDINATOR: &str = "the relay has no coordinator, so it leaves the messages of Synod transactions to one that has; \
                               configure the coordinator in an agent, or attach the database in a Rust service";
 
+const SESSION_ENDED: &str =
+    "the relay's participant has shut down, so it leaves the messages of Synod transactions to another relay";
+
 pub(super) struct QueueWorker {
     queue: Queue,
     sink: Arc<dyn DynSink>,
@@ -178,10 +181,15 @@ impl QueueWorker {
     }
 
     async fn query_completion(&self, query: CompletionQuery) -> Result<(), Incomplete> {
-        if let Some(CoordinatorLink(session)) = self.recorder.link()
-            && let Some(result) = session.query_completion(query).await
-        {
-            return result;
+        if let Some(CoordinatorLink(session)) = self.recorder.link() {
+            // A relay outlives the session in every graceful shutdown, so that deserves no warning.
+            let after_shutdown = || Incomplete {
+                reason: SESSION_ENDED.to_owned(),
+                age: Duration::ZERO,
+                has_coordinator: false,
+            };
+            let result = session.query_completion(query).await;
+            return result.unwrap_or_else(|| Err(after_shutdown()));
         }
         let Queue { consumer, topic } = &self.queue;
         self.coordinator_warning

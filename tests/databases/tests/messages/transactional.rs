@@ -161,6 +161,37 @@ async fn t38_relay_without_a_coordinator_leaves_messages_of_transactions_to_anot
     billing.wait_for_effects("a", "global").await;
 }
 
+/// In a graceful shutdown, a relay runs for a moment after its participant's session has closed.
+#[tokio::test]
+async fn t38_relay_of_a_participant_that_has_shut_down_does_not_blame_the_configuration() {
+    let (_directory, cluster, participant) = coordinator("stopping").await;
+    let (orders, billing) = (Service::start(&participant).await, Database::new().await);
+    let addresses = cluster.addresses();
+    let builder = Participant::builder().coordinators(addresses.split(','));
+    let stopping = builder.connect().await.unwrap();
+    let store = Store::open(&orders.tables.url).await.unwrap();
+    let db = stopping.attach(store).await.unwrap();
+    let billing_consumer = consumer(BILLING, appending_inbox(&billing.store).await);
+    let _outbox = Outbox::builder(&db)
+        .consumer(billing_consumer)
+        .open()
+        .await
+        .unwrap();
+    stopping.shutdown().await;
+
+    let txn = participant.begin();
+    let mut tx = txn.begin(&orders.db).await.unwrap();
+    tx.publish(Message::new(TOPIC, "global").key("a")).await.unwrap();
+    tx.end();
+    txn.commit().await.unwrap();
+    let admin = Admin::outbox(&orders.tables.store);
+    eventually_eq(
+        async || first_reason(&admin).await.contains("has shut down"),
+        true,
+    )
+    .await;
+}
+
 /// The handler also publishes on the outbox that it consumes.
 #[tokio::test]
 async fn t39_handler_commits_in_two_databases_or_in_neither() {
