@@ -19,7 +19,10 @@ const PART_LEN: usize = 250;
 /// Kills and pauses every party in turn, until the handlers have worked through a backlog. Each one writes to both databases.
 pub async fn check_under_faults(world: &mut World, message_count: usize) {
     let positions = Vec::from_iter(0..message_count);
-    let pending = format!("SELECT id FROM {} LIMIT 1", world.system_table("synod_outbox"));
+    let pending = format!(
+        "SELECT CAST(COUNT(*) AS CHAR(20)) FROM {}",
+        world.system_table("synod_outbox")
+    );
     let parties = [Party::Application, Party::Agent, Party::Leader, Party::Database];
     let faults = parties.iter().flat_map(|&party| [(party, true), (party, false)]);
     // A fault follows each part, so that their number does not depend on the machine's speed.
@@ -34,11 +37,16 @@ pub async fn check_under_faults(world: &mut World, message_count: usize) {
         world.recover().await;
     }
     // The ledgers' primary keys reject a message that is applied again, which would then stay in the outbox.
-    eventually_within(20 * STEP_TIMEOUT, "every message is applied", async || {
-        sleep(Duration::from_millis(200)).await;
-        world.query("a", &pending).await.is_empty().then_some(())
-    })
-    .await;
+    // The limit is on a stall, because the whole backlog's duration depends on the machine.
+    let mut remaining = usize::MAX;
+    while remaining > 0 {
+        remaining = eventually_within(4 * STEP_TIMEOUT, "another message is applied", async || {
+            sleep(Duration::from_millis(200)).await;
+            let count = world.query("a", &pending).await[0].trim().parse().unwrap();
+            (count < remaining).then_some(count)
+        })
+        .await;
+    }
     let expected = Vec::from_iter(positions.into_iter().map(backlog_id));
     assert!(
         world.ledgers("backlog").await == [expected.clone(), expected],
