@@ -133,7 +133,7 @@ async fn rejected(channel: &Channel, context: &[u8]) -> Status {
 
 fn wire_context(cluster_id: u8, gtid: Gtid, deadline: UnixMillis) -> CallContext {
     CallContext {
-        min_reader_version: 1,
+        min_reader_version: 2,
         cluster_id: ClusterId([cluster_id; 16]).into(),
         gtid: gtid.into(),
         call: 7,

@@ -25,8 +25,6 @@ pub struct UpstreamState {
     pub accesses: Vec<Access>,
     /// Whether the call comes from a read-only route, directly or not.
     pub is_read_only: bool,
-    /// Whether the initiator predates the check for overlaps. Services of its version may then take part too.
-    pub has_older_initiator: bool,
 }
 
 /// Error returned by [`CallContext::check`] when a call must not run.

@@ -12,6 +12,7 @@
 //! | [`branch`] | 3 prepare | turns a branch's prepare result into a vote |
 //! | [`shared_branch`] | 2 work, 3 prepare | branches shared by several calls and prepared at commit |
 //! | [`step`] | 2 work, 5 delivery | TCC and saga steps: their ids, and which to cancel |
+//! | [`verdict`] | 2 work, 3 prepare | decides how a scope ends: its vote, its cause, a retry, and its response |
 //! | [`session`] | 4 outcome, 5 delivery | the coordinator session: requests, inquiries, acknowledgements |
 //! | [`store`] | 3 prepare, 5 delivery | the results that a resource manager returns |
 //! | [`loss`] | 5 delivery | decides whether a database's server has lost acknowledged commits |
@@ -45,5 +46,13 @@ pub mod slots;
 pub mod step;
 pub mod store;
 pub mod transaction;
+pub mod verdict;
 
 pub use synod_proto::time::{Now, Timestamp};
+
+/// Reads one of the files that drive the tests of all five languages. `participant/sdk/vectors/README.md` describes them.
+#[cfg(test)]
+fn shared_vectors(name: &str) -> serde_json::Value {
+    let path = alloc::format!("{}/../sdk/vectors/{name}.json", env!("CARGO_MANIFEST_DIR"));
+    serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
+}

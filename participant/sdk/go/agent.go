@@ -117,9 +117,7 @@ func (ch *channel) request(ctx context.Context, req request, wait time.Duration)
 	// If the write fails, so does the read, unless an agent that has shut down has sent its reply in advance.
 	ch.Write(append(line, '\n'))
 	err = r.read(ch.lines)
-	// An agent of protocol version 1 does not number the reply with which it rejects this SDK.
-	isRejectedHello := req["op"] == "hello" && r.Error != ""
-	if err == nil && r.Seq != ch.seq && !isRejectedHello {
+	if err == nil && r.Seq != ch.seq {
 		err = fmt.Errorf("request %d got the reply to request %d", ch.seq, r.Seq)
 	}
 	if err != nil {

@@ -189,8 +189,7 @@ func (s *scope) explain(failure error, reported *Error) error {
 	if errors.Is(failure, ErrInDoubt) {
 		return abortedByDoubt(failure)
 	}
-	isFinal := errors.Is(failure, ErrUsage) || errors.Is(failure, ErrPermanent)
-	mayRetry := reported.Kind == ErrRetryable && !isFinal
+	mayRetry := reported.Kind == ErrRetryable
 	if reported.isLost {
 		if hasKind(failure, ErrRetryable) {
 			return failure

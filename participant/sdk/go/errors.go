@@ -155,6 +155,8 @@ type appError struct {
 	OwnMessage string `json:"own_message,omitempty"`
 	Retryable  bool   `json:"retryable,omitempty"`
 	Permanent  bool   `json:"permanent,omitempty"`
+	Misuse     bool   `json:"misuse,omitempty"`
+	InDoubt    bool   `json:"in_doubt,omitempty"`
 	TimedOut   bool   `json:"timed_out,omitempty"`
 	Overloaded bool   `json:"overloaded,omitempty"`
 	Unsent     bool   `json:"unsent,omitempty"`
@@ -177,9 +179,10 @@ func (s *scope) describe(err error) *appError {
 	class := s.classify(err)
 	described := &appError{Message: s.summarize(err, class.Code), Permanent: errors.Is(err, ErrPermanent)}
 	described.TimedOut = errors.Is(err, errHung)
+	described.Misuse = errors.Is(err, ErrUsage) || errors.Is(err, ErrOverlap)
+	described.InDoubt = errors.Is(err, ErrInDoubt)
 	// These rule out a retry, whichever errors accompany them.
-	isBug := errors.Is(err, ErrUsage) || errors.Is(err, ErrOverlap)
-	if described.Permanent || isBug || errors.Is(err, ErrInDoubt) {
+	if described.Permanent || described.Misuse || described.InDoubt {
 		return described
 	}
 	isInterrupted := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)

@@ -76,7 +76,8 @@ func IsRollbackOnly(ctx context.Context) bool {
 //
 // work must hide [ContextHeader] from the handler, and return an error unless the handler has explicitly succeeded. Send
 // no response before Serve returns, and then add the votes as [VotesHeader], also after an error. Without an error, send
-// the handler's response, which may be a refusal after [SetRollbackOnly]. [ErrOverlap] must replace any response.
+// the handler's response, which may be a refusal after [SetRollbackOnly]. See [OverridesResponse] for the
+// errors that must replace any response.
 //
 // If the handler's status is 502, 503 or 504, work returns [StatusError]. Send that response only if the [HTTPStatus] of
 // the result is not 500, as it is after a step.
@@ -97,7 +98,7 @@ func (c *Client) Serve(
 	votes = ending.Headers[VotesHeader]
 	// A caller would take a 2xx response without votes for that of a service which has committed on its own.
 	canSendRefusal := votes != "" || s.kind == initiatorScope
-	if s.hasRefused && canSendRefusal && !errors.Is(err, ErrOverlap) {
+	if s.hasRefused && canSendRefusal && !OverridesResponse(err) {
 		return votes, nil
 	}
 	if s.ranStep.Load() {
@@ -134,6 +135,14 @@ func (c *Client) openRoute(ctx context.Context, method string, route Route, head
 	s := c.newScope(ctx, calleeScope, ch, opening)
 	s.isReadOnly = route.Mode.isReadOnly()
 	return s, nil
+}
+
+// OverridesResponse reports whether an error of [Client.Serve] must replace any response: an overlap, a deadlock, or a wait
+// for another branch of the same transaction. The handler has then seen only a symptom, and may have taken it for a reason
+// to refuse the request.
+func OverridesResponse(err error) bool {
+	var own *Error
+	return errors.As(err, &own) && (own.Kind == ErrOverlap || own.Reason == "deadlock" || own.Reason == "sibling")
 }
 
 // StatusError returns the error of a handler that has responded with this HTTP status, for [Client.Serve].

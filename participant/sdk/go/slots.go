@@ -29,12 +29,15 @@ const (
 
 // slotQueue grants slots, each of which is the right to one of a pool's connections. Its methods take the pool's current
 // limit of connections, since that can change.
+//
+// The oldest scope goes first, and the last connection is left for [Outside]. A holder may be waiting for a scope that it
+// has begun there, so deeper scopes go before all others. One that is deeper than all holders also gets the last
+// connection, because no other might be released.
 type slotQueue struct {
-	mu      sync.Mutex
-	holders map[*scope]bool
-	waiters waiterList
-	// The waiters that began in [Outside]. They are in waiters too.
-	outsiders    waiterList
+	mu sync.Mutex
+	// With their depths.
+	holders      map[*scope]int
+	waiters      waiterList
 	arrivalCount uint64
 	// When the queue last became non-empty, followed by the time of each grant since then.
 	progress []time.Time
@@ -49,6 +52,8 @@ type slotQueue struct {
 // slotRequest is a scope that waits for a slot.
 type slotRequest struct {
 	scope *scope
+	// The number of holders in whose [Outside] the scope has begun.
+	depth int
 	// Hexadecimal digits that sort the oldest scope first.
 	age     string
 	arrival uint64
@@ -64,13 +69,16 @@ func (r *slotRequest) isGranted() bool {
 	}
 }
 
+// yieldsToCallees reports whether a reservation skips it.
+func (r *slotRequest) yieldsToCallees() bool { return r.scope.kind == initiatorScope && r.depth == 0 }
+
 // enqueue requests a slot. It returns nil if the pool is overloaded, so that the scope would probably wait too long.
 func (q *slotQueue) enqueue(s *scope, limit int, now time.Time) *slotRequest {
 	waiter := &slotRequest{scope: s, age: ageOf(s), granted: make(chan struct{})}
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.holders == nil {
-		q.holders = map[*scope]bool{}
+		q.holders = map[*scope]int{}
 	}
 	// The limit may have been raised.
 	q.grant(limit, now)
@@ -80,15 +88,13 @@ func (q *slotQueue) enqueue(s *scope, limit int, now time.Time) *slotRequest {
 	}
 	q.arrivalCount++
 	waiter.arrival = q.arrivalCount
+	waiter.depth = q.depthOf(s)
 	if s.gtid != "" && q.isOverloadedFor(waiter, limit, now) {
 		return nil
 	}
 	q.waiters.insert(waiter)
 	if grantCount := len(q.progress) - 1; grantCount+len(q.waiters) >= maxBurstSize && len(q.waiters) >= grantCount {
 		q.isFlooded = true
-	}
-	if s.origin.suspended != nil {
-		q.outsiders.insert(waiter)
 	}
 	q.grant(limit, now)
 	return waiter
@@ -97,7 +103,7 @@ func (q *slotQueue) enqueue(s *scope, limit int, now time.Time) *slotRequest {
 // withdraw gives up a place in the queue, or the slot if that has been granted in the meantime.
 func (q *slotQueue) withdraw(waiter *slotRequest, limit int, now time.Time) {
 	q.mu.Lock()
-	q.dequeue(waiter)
+	q.waiters.remove(waiter)
 	q.mu.Unlock()
 	q.release(waiter.scope, limit, now)
 }
@@ -183,71 +189,50 @@ func (q *slotQueue) tolerableWait(timeLimit time.Duration, now time.Time) time.D
 }
 
 func (q *slotQueue) countAhead(waiter *slotRequest, limit int, now time.Time) int {
-	olderOutsiderCount, _ := q.outsiders.search(waiter)
-	if q.isChild(waiter.scope) {
-		return q.countChildren(q.outsiders[:olderOutsiderCount])
-	}
 	olderCount, _ := q.waiters.search(waiter)
-	aheadCount := olderCount + q.countChildren(q.outsiders[olderOutsiderCount:])
-	if waiter.scope.kind != initiatorScope && !q.admitsInitiator(limit, now) {
-		// A reservation lets it pass the initiators.
-		for _, older := range q.waiters[:olderCount] {
-			if older.scope.kind == initiatorScope && !q.isChild(older.scope) {
-				aheadCount--
-			}
+	if waiter.yieldsToCallees() || q.admitsInitiator(limit, now) {
+		return olderCount
+	}
+	aheadCount := 0
+	for _, older := range q.waiters[:olderCount] {
+		if !older.yieldsToCallees() {
+			aheadCount++
 		}
 	}
 	return aheadCount
 }
 
-func (q *slotQueue) countChildren(waiters waiterList) (count int) {
-	for _, waiter := range waiters {
-		if q.isChild(waiter.scope) {
-			count++
-		}
-	}
-	return count
-}
-
 func (q *slotQueue) grant(limit int, now time.Time) {
 	for next := q.nextWaiter(limit, now); next != nil; next = q.nextWaiter(limit, now) {
-		q.dequeue(next)
-		q.holders[next.scope] = true
+		q.waiters.remove(next)
+		q.holders[next.scope] = next.depth
 		close(next.granted)
 		q.progress = append(q.progress, now)
 	}
 	q.progress = q.progress[max(len(q.progress)-len(q.waiters)-spareGrantTimes, 0):]
 }
 
-// nextWaiter returns the waiter that gets a slot now, if any. One connection is left for other work.
-//
-// A holder may be waiting for a transaction that it has begun with [Outside], so such a child goes first. It gets the last
-// connection only if no other child holds a slot, because none might be released otherwise.
+// nextWaiter returns the waiter that gets a slot now, if any.
 func (q *slotQueue) nextWaiter(limit int, now time.Time) *slotRequest {
 	freeCount := limit - len(q.holders)
-	if freeCount < 1 || len(q.waiters) == 0 {
+	admitsInitiator := q.admitsInitiator(limit, now)
+	index := slices.IndexFunc(q.waiters, func(waiter *slotRequest) bool { return admitsInitiator || !waiter.yieldsToCallees() })
+	if index < 0 || freeCount < 1 || freeCount == 1 && !q.mayTakeLast(q.waiters[index]) {
 		return nil
 	}
-	child := q.oldestChild()
-	if freeCount > 1 {
-		return cmp.Or(child, q.oldestAdmitted(limit, now))
-	}
-	for holder := range q.holders {
-		if q.isChild(holder) {
-			return nil
-		}
-	}
-	return child
+	return q.waiters[index]
 }
 
-func (q *slotQueue) oldestAdmitted(limit int, now time.Time) *slotRequest {
-	admitsInitiator := q.admitsInitiator(limit, now)
-	for _, waiter := range q.waiters {
-		if admitsInitiator || waiter.scope.kind != initiatorScope {
-			return waiter
+func (q *slotQueue) mayTakeLast(waiter *slotRequest) bool {
+	if waiter.depth == 0 {
+		return false
+	}
+	for _, depth := range q.holders {
+		if depth >= waiter.depth {
+			return false
 		}
 	}
-	return nil
+	return true
 }
 
 func (q *slotQueue) admitsInitiator(limit int, now time.Time) bool {
@@ -264,20 +249,13 @@ func (q *slotQueue) admitsInitiator(limit int, now time.Time) bool {
 	return initiatorCount == 0 || initiatorCount+1 < slotCount
 }
 
-func (q *slotQueue) oldestChild() *slotRequest {
-	for _, waiter := range q.outsiders {
-		if q.isChild(waiter.scope) {
-			return waiter
+func (q *slotQueue) depthOf(s *scope) (depth int) {
+	for ancestor := s.origin.suspended; ancestor != nil; ancestor = ancestor.origin.suspended {
+		if _, isHolder := q.holders[ancestor]; isHolder {
+			depth++
 		}
 	}
-	return nil
-}
-
-func (q *slotQueue) isChild(s *scope) bool { return q.holders[s.origin.suspended] }
-
-func (q *slotQueue) dequeue(waiter *slotRequest) {
-	q.waiters.remove(waiter)
-	q.outsiders.remove(waiter)
+	return depth
 }
 
 // ageOf relies on a gtid being a UUIDv7, whose first 12 digits are the Unix time in milliseconds.
@@ -288,12 +266,12 @@ func ageOf(s *scope) string {
 	return strings.ReplaceAll(s.gtid, "-", "")
 }
 
-// waiterList is sorted by age, and then by arrival.
+// waiterList is sorted by descending depth, then by age, and then by arrival.
 type waiterList []*slotRequest
 
 func (l *waiterList) search(waiter *slotRequest) (index int, found bool) {
 	return slices.BinarySearchFunc(*l, waiter, func(a, b *slotRequest) int {
-		return cmp.Or(cmp.Compare(a.age, b.age), cmp.Compare(a.arrival, b.arrival))
+		return cmp.Or(cmp.Compare(b.depth, a.depth), cmp.Compare(a.age, b.age), cmp.Compare(a.arrival, b.arrival))
 	})
 }
 

@@ -1,151 +1,100 @@
 package synod
 
 import (
+	"cmp"
+	"encoding/json"
 	"fmt"
+	"os"
 	"slices"
 	"testing"
 	"time"
 )
 
-func gtidAt(ms int64) string { return fmt.Sprintf("00000000-%04x-7000-8000-000000000000", ms) }
-
-func handlerAt(ms int64) *scope {
-	return &scope{openedAt: time.UnixMilli(ms), deadline: time.UnixMilli(60_000), lockTimeout: 4 * time.Second}
+// queueStep is a step of participant/sdk/vectors/queue.json, whose README describes the fields.
+type queueStep struct {
+	Request, Release, Count, Parent, Rejected int64
+	Kind                                      string
+	Reserve                                   bool
+	Holders, Reported                         []int64
+	AtMS                                      int64 `json:"at_ms"`
+	EveryMS                                   int64 `json:"every_ms"`
+	LimitMS                                   int64 `json:"limit_ms"`
 }
 
-func transactionAt(ms int64) *scope {
-	return &scope{gtid: gtidAt(ms), deadline: time.UnixMilli(60_000), lockTimeout: 4 * time.Second}
-}
-
-func TestSlotsGoToTheOldestScopeFirst(t *testing.T) {
-	var queue slotQueue
-	now := time.UnixMilli(0)
-	holder := queue.enqueue(transactionAt(9), 2, now)
-	var waiters []*slotRequest
-	for _, s := range []*scope{transactionAt(5), handlerAt(4), transactionAt(3), transactionAt(5), transactionAt(1)} {
-		waiters = append(waiters, queue.enqueue(s, 2, now))
+func TestQueueFollowsTheSharedVectors(t *testing.T) {
+	var scenarios []struct {
+		Name           string
+		MaxConnections int `json:"max_connections"`
+		Steps          []queueStep
 	}
-	queue.withdraw(waiters[4], 2, now)
-	for _, index := range []int{2, 1, 0, 3} {
-		queue.release(holder.scope, 2, now)
-		if holder = waiters[index]; !holder.isGranted() || len(queue.holders) != 1 {
-			t.Fatalf("waiter %d is not the only holder", index)
-		}
+	text, err := os.ReadFile("../vectors/queue.json")
+	if err := cmp.Or(err, json.Unmarshal(text, &scenarios)); err != nil {
+		t.Fatal(err)
 	}
-}
-
-func TestOnlyTransactionsThatWouldWaitTooLongAreRejected(t *testing.T) {
-	var queue slotQueue
-	expect := func(description string, s *scope, nowMS int64, isAdmitted bool) {
-		waiter := queue.enqueue(s, 2, time.UnixMilli(nowMS))
-		if (waiter != nil) != isAdmitted {
-			t.Errorf("%s: admitted is not %v", description, isAdmitted)
-		}
-		if waiter != nil {
-			queue.withdraw(waiter, 2, time.UnixMilli(nowMS))
-		}
-	}
-	earlier := []*scope{transactionAt(2), transactionAt(3), transactionAt(4), transactionAt(5)}
-	for _, s := range earlier {
-		queue.enqueue(s, 2, time.UnixMilli(0))
-	}
-	urgent, child := transactionAt(9), transactionAt(9)
-	urgent.deadline = time.UnixMilli(2000)
-	child.origin.suspended = earlier[0]
-	expect("a quarter of the lock timeout", transactionAt(9), 1000, true)
-	expect("a near deadline", urgent, 1000, false)
-	expect("more than a quarter", transactionAt(9), 1001, false)
-	expect("the oldest", transactionAt(1), 1001, true)
-	expect("a handler", handlerAt(9), 1001, true)
-	expect("a holder's child", child, 1001, true)
-	queue.release(earlier[0], 2, time.UnixMilli(5000))
-	queue.release(earlier[1], 2, time.UnixMilli(5100))
-	expect("a twentieth of the lock timeout in an old queue", transactionAt(9), 5200, true)
-	expect("more than a twentieth", transactionAt(9), 5201, false)
-}
-
-func TestQueueIsStandingFromIts200thScopeUntilItIsEmpty(t *testing.T) {
-	var queue slotQueue
-	for _, startMS := range []int64{0, 2000} {
-		var admitted []*slotRequest
-		for number := range int64(240) {
-			nowMS := startMS + 4*number
-			if request := queue.enqueue(transactionAt(nowMS), 2, time.UnixMilli(nowMS)); request != nil {
-				admitted = append(admitted, request)
+	for _, scenario := range scenarios {
+		t.Run(scenario.Name, func(t *testing.T) {
+			run := queueRun{limit: scenario.MaxConnections, requests: map[int64]*slotRequest{}}
+			for _, step := range scenario.Steps {
+				run.check(t, step)
 			}
+		})
+	}
+}
+
+type queueRun struct {
+	queue    slotQueue
+	limit    int
+	nowMS    int64
+	requests map[int64]*slotRequest
+}
+
+func (r *queueRun) check(t *testing.T, step queueStep) {
+	r.nowMS = cmp.Or(step.AtMS, r.nowMS)
+	var rejectedCount int64
+	for offset := range cmp.Or(step.Count, 1) {
+		now := time.UnixMilli(r.nowMS)
+		if step.Reserve {
+			r.queue.reserveForCallees(now)
+		} else if step.Release != 0 {
+			if request := r.requests[step.Release+offset]; request != nil {
+				r.queue.withdraw(request, r.limit, now)
+			}
+		} else if request := r.queue.enqueue(r.newScope(step, step.Request+offset), r.limit, now); request != nil {
+			r.requests[step.Request+offset] = request
+		} else {
+			rejectedCount++
 		}
-		if waiterCount := len(admitted) - 1; waiterCount != 200 {
-			t.Errorf("the queue has admitted %d waiters", waiterCount)
-		}
-		for _, request := range admitted {
-			queue.withdraw(request, 2, time.UnixMilli(startMS+1000))
+		r.nowMS += step.EveryMS
+	}
+	var holders []int64
+	for holder := range r.queue.holders {
+		holders = append(holders, holder.openedAt.UnixMilli())
+	}
+	slices.Sort(holders)
+	if rejectedCount != step.Rejected || step.Holders != nil && !slices.Equal(holders, step.Holders) {
+		t.Fatalf("after %+v, %d are rejected, and the holders are %v", step, rejectedCount, holders)
+	}
+	if reported := r.queue.youngestHolders(); step.Reported != nil {
+		if reported[0] != gtidAt(step.Reported[0]) || reported[len(reported)-1] != gtidAt(step.Reported[1]) {
+			t.Errorf("reported %v", reported)
 		}
 	}
 }
 
-func TestBurstThatIsDrainingDoesNotBecomeAStandingQueue(t *testing.T) {
-	var queue slotQueue
-	var admitted []*slotRequest
-	for range 150 {
-		admitted = append(admitted, queue.enqueue(transactionAt(0), 2, time.UnixMilli(0)))
+func (r *queueRun) newScope(step queueStep, number int64) *scope {
+	s := &scope{
+		kind:        map[string]scopeKind{"callee": calleeScope, "handler": consumerScope}[step.Kind],
+		openedAt:    time.UnixMilli(number),
+		deadline:    time.UnixMilli(60_000),
+		lockTimeout: time.Duration(cmp.Or(step.LimitMS, 4000)) * time.Millisecond,
 	}
-	for nowMS := int64(10); nowMS < 1000; nowMS += 10 {
-		now := time.UnixMilli(nowMS)
-		for _, holder := range admitted[:2] {
-			queue.release(holder.scope, 2, now)
-		}
-		request := queue.enqueue(transactionAt(nowMS), 2, now)
-		if request == nil {
-			t.Fatalf("a transaction was rejected after %d ms", nowMS)
-		}
-		admitted = append(admitted[2:], request)
+	if s.kind != consumerScope {
+		s.gtid = gtidAt(number)
 	}
+	if parent := r.requests[step.Parent]; parent != nil {
+		s.origin.suspended = parent.scope
+	}
+	return s
 }
 
-func TestOnlyTheYoungestTransactionsAreReportedAsHolders(t *testing.T) {
-	var queue slotQueue
-	var gtids []string
-	for ms := range int64(70) {
-		queue.enqueue(transactionAt(ms), 200, time.UnixMilli(0))
-		queue.enqueue(handlerAt(ms), 200, time.UnixMilli(0))
-		gtids = append(gtids, gtidAt(ms))
-	}
-	if holders := queue.youngestHolders(); !slices.Equal(holders, gtids[6:]) {
-		t.Errorf("got %v", holders)
-	}
-}
-
-func TestCalleesPassOlderInitiatorsToTheReservedSlot(t *testing.T) {
-	var queue slotQueue
-	now := time.UnixMilli(0)
-	queue.reserveForCallees(now)
-	first, second := queue.enqueue(transactionAt(1), 3, now), queue.enqueue(transactionAt(2), 3, now)
-	callee := transactionAt(9)
-	callee.kind = calleeScope
-	if !first.isGranted() || !queue.enqueue(callee, 3, now).isGranted() {
-		t.Fatal("an initiator and a callee do not hold the two slots")
-	}
-	if queue.release(callee, 3, time.UnixMilli(4999)); second.isGranted() {
-		t.Error("initiators hold both slots during the reservation")
-	}
-	if queue.grantFreeSlots(3, time.UnixMilli(5000)); !second.isGranted() {
-		t.Error("the reservation has not ended")
-	}
-}
-
-func TestInitiatorsThatACalleeWillPassDoNotGetItRejected(t *testing.T) {
-	var queue slotQueue
-	queue.reserveForCallees(time.UnixMilli(0))
-	for ms := range int64(3) {
-		queue.enqueue(transactionAt(1+ms), 3, time.UnixMilli(0))
-	}
-	now := time.UnixMilli(2000)
-	if queue.enqueue(transactionAt(8), 3, now) != nil {
-		t.Error("an initiator was admitted")
-	}
-	callee := transactionAt(9)
-	callee.kind = calleeScope
-	if request := queue.enqueue(callee, 3, now); request == nil || !request.isGranted() {
-		t.Error("the callee did not get the reserved slot")
-	}
-}
+func gtidAt(ms int64) string { return fmt.Sprintf("00000000-%04x-7000-8000-000000000000", ms) }

@@ -12,7 +12,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::database::{Database, ExternalBranch, TERMINATION_GRACE};
-use super::protocol::{BranchReports, Failure};
+use super::failure::Failure;
+use super::protocol::BranchReports;
 use super::reply::ScriptSet;
 use super::service::Service;
 use crate::session::WorkGuard;

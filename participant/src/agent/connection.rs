@@ -9,7 +9,8 @@ use synod_proto::net::Io;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::protocol::{Failure, NumberedRequest, Request, VERSION};
+use super::failure::Failure;
+use super::protocol::{NumberedRequest, Request, VERSION};
 use super::reply::{self, Reply, ScopeReport};
 use crate::random::random_id;
 
@@ -105,19 +106,11 @@ impl Client {
         let line = std::mem::take(&mut self.line);
         let problem = match (read, line.last()) {
             (Ok(_), Some(b'\n')) => match serde_json::from_slice(&line) {
-                Ok(NumberedRequest {
-                    seq: Some(seq),
-                    request,
-                }) => {
+                Ok(NumberedRequest { seq, request }) => {
                     self.seq = seq;
                     self.is_reply_due = true;
                     return Ok(request);
                 }
-                Ok(NumberedRequest {
-                    request: Request::Hello { version, .. },
-                    ..
-                }) if version != VERSION => version_mismatch(version),
-                Ok(_) => "malformed request: missing field `seq`".to_owned(),
                 Err(error) => format!("malformed request: {error}"),
             },
             _ if line.len() == self.max_line_bytes => return Err(self.reject_long_line().await),

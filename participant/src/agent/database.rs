@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::protocol::AppError;
+use super::app_error::AppError;
 use super::receipt::{Receipt, ReceiptTerms};
 use super::reply::ScriptSet;
 use crate::error::BoxError;

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::database::{Database, SqlDatabase, Store};
-use super::protocol::Failure;
+use super::failure::Failure;
 use super::served::ServedDatabase;
 use super::service::Service;
 use crate::error::{BoxError, is_retryable};

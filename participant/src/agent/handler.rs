@@ -7,11 +7,11 @@ use serde_json::value::RawValue;
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::app_error::AppError;
 use super::connection::{Client, ConnectionClosed};
 use super::database::{Database, TERMINATION_GRACE};
-use super::protocol::{
-    AppError, BarrierRequest, BranchReports, Failure, Request, Subject, Subscribe, TIMER_SLACK,
-};
+use super::failure::Failure;
+use super::protocol::{BarrierRequest, BranchReports, Request, Subject, Subscribe, TIMER_SLACK};
 use super::queue::{Job, JobResult, Worker, WorkerKind};
 use super::receipt::{Receipt, ReceiptTerms};
 use super::reply::{JobDescription, Reply, ScriptSet, millis};

@@ -9,7 +9,7 @@ use synod_proto::codec;
 use synod_proto::ids::{BranchId, ResourceId};
 use synod_proto::session::Outcome;
 
-use super::protocol::Failure;
+use super::failure::Failure;
 use super::reply::{Reply, ResolvedOutcome, millis};
 use super::service::Service;
 use crate::session::HookFailure;

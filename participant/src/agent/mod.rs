@@ -23,11 +23,14 @@
 //! | `hooks.rs` | the outcome for which a callee's after-commit hooks wait |
 //! | `handler.rs` | the scope of a worker or a barrier |
 
+mod app_error;
 mod branch;
 mod connection;
 mod database;
 mod databases;
 mod duplicates;
+mod ending;
+mod failure;
 mod handler;
 mod hooks;
 mod metrics;
@@ -61,8 +64,9 @@ use crate::outbox::{Queue, declared_queue};
 use crate::session::Participant;
 use crate::stores::sql::AgentLimits;
 use connection::ConnectionClosed;
+use failure::FailureKind;
 use metrics::DatabaseMetrics;
-use protocol::{FailureKind, Request};
+use protocol::Request;
 use queue::Worker;
 use reply::Reply;
 use service::{GaugeGuard, Service};

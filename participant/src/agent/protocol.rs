@@ -1,37 +1,22 @@
-//! The requests and errors of the protocol, which `participant/sdk/protocol.md` specifies.
+//! The requests of the protocol, which `participant/sdk/protocol.md` specifies.
 
 use std::collections::BTreeMap;
-use std::error::Error;
-use std::fmt::Display;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use http::StatusCode;
-use serde::{Deserialize, Serialize};
-use synod_proto::text::{redact_urls, truncate_text, truncate_to};
+use serde::Deserialize;
 
+use super::app_error::AppError;
+use super::failure::Failure;
 use crate::call::RouteMode;
-use crate::error::sql::{is_outage_before_work, is_transient_code};
-use crate::error::text::{database_label, error_message};
-use crate::error::{ErrorClass, caused_by, http_status};
-use crate::resource::ResourceError;
-use crate::steps::{BarrierError, Phase, StepId};
-use crate::stores::mysql::READ_ONLY_SERVER;
-use crate::stores::postgres::{DROPPED_LOGIN, NOT_PRIMARY};
-use crate::stores::sql::ReplicationError;
-use crate::transaction::{self, TransactionHandle};
+use crate::steps::{Phase, StepId};
+use crate::transaction::TransactionHandle;
 
 /// The version of the protocol. `participant/sdk/protocol.md` says when it changes.
 pub const VERSION: u32 = 6;
 
-/// A database that had less time than this to begin a transaction may only be busy.
-const MIN_ENLIST_TIMEOUT_MS: u64 = 2000;
-
 /// An SDK's timer can fire this much before the agent's, because both round to milliseconds.
 pub(super) const TIMER_SLACK: Duration = Duration::from_millis(5);
-
-/// The limit of an error's message, which may quote a field of the request. None of the agent's own texts reaches it.
-const MAX_FAILURE_BYTES: usize = 16 << 10;
 
 pub(super) type Headers = BTreeMap<String, String>;
 
@@ -40,9 +25,7 @@ pub(super) type Headers = BTreeMap<String, String>;
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct NumberedRequest {
     /// 1 for a connection's first request, and then one more for each. The reply echoes it.
-    // Optional here, so that the `hello` of an older SDK gets an explanation.
-    #[cfg_attr(test, schemars(required))]
-    pub(super) seq: Option<u64>,
+    pub(super) seq: u64,
     #[serde(flatten)]
     pub(super) request: Request,
 }
@@ -286,236 +269,4 @@ pub(super) struct Subscribe {
     pub(super) batch: Option<bool>,
     /// The handler is the initiator of a global transaction.
     pub(super) transactional: Option<bool>,
-}
-
-/// An error in the application.
-#[derive(Debug, Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(default)]
-pub(super) struct AppError {
-    pub(super) message: String,
-    /// A database's SQLSTATE (PostgreSQL) or error number (MySQL).
-    pub(super) code: Option<String>,
-    pub(super) table: Option<Box<str>>,
-    pub(super) constraint: Option<Box<str>>,
-    /// The application's own words around a database's error.
-    pub(super) own_message: Option<Box<str>>,
-    /// The SDK knows it to be a conflict or an outage, such as a broken connection.
-    pub(super) retryable: bool,
-    /// The pool has refused a connection, because its queue is too long.
-    pub(super) overloaded: bool,
-    /// The message or step needs an operator.
-    pub(super) permanent: bool,
-    /// The handler has run for too long, now or in an attempt that has not ended.
-    pub(super) timed_out: bool,
-    /// Set if it occurred while the SDK was getting a connection or running a `begin` script: the time that was left for that.
-    pub(super) enlist_timeout_ms: Option<u64>,
-    /// The request of a call has not left the application.
-    pub(super) unsent: bool,
-}
-
-impl AppError {
-    pub(super) fn new(message: impl Display) -> Self {
-        let message = message.to_string();
-        Self {
-            message,
-            ..Self::default()
-        }
-    }
-
-    pub(super) fn timeout(limit: Duration) -> Self {
-        Self {
-            timed_out: true,
-            ..Self::new(format!(
-                "the handler timed out after {limit:?}; if it needs longer, raise its timeout"
-            ))
-        }
-    }
-
-    /// Returns the error of a scope that the agent ends because it is about to exit.
-    pub(super) fn shutdown() -> Self {
-        Self {
-            retryable: true,
-            ..Self::new(
-                "the agent shut down before the work had finished, and rolled it back; see its `drain_timeout_ms`",
-            )
-        }
-    }
-
-    /// Describes the expiry of a scope that [has waited for its database](Self::has_waited_for_database).
-    pub(super) fn as_unreachable(&self) -> Self {
-        Self {
-            retryable: true,
-            enlist_timeout_ms: self.enlist_timeout_ms,
-            ..Self::new(format!(
-                "the application's database did not begin the transaction in time: {self}"
-            ))
-        }
-    }
-
-    /// Marks the message of a database's error, so that timelines omit it, and keep only the application's own words before the mark.
-    /// An error of a `begin` script has no parameters.
-    pub(super) fn labelled(mut self) -> Self {
-        if let Some(code) = self.code.as_deref().filter(|_| !self.precedes_work()) {
-            let label = database_label(code, self.table.as_deref(), self.constraint.as_deref());
-            self.message.insert_str(0, &label);
-            let own_message = self.own_message.as_deref().unwrap_or_default();
-            let own_message = own_message.trim_end_matches([':', ' ']);
-            if !own_message.is_empty() {
-                self.message.insert_str(0, &format!("{own_message}: "));
-            }
-        }
-        self
-    }
-
-    /// Returns whether a new transaction may succeed.
-    pub(super) fn is_transient(&self) -> bool {
-        // MySQL reports this for each statement after a deadlock that the application has caught.
-        let follows_deadlock = self.code.as_deref() == Some("1399") && self.message.contains("ROLLBACK ONLY");
-        let code = self.code.as_deref().unwrap_or_default();
-        let is_stale_connection = [READ_ONLY_SERVER, NOT_PRIMARY, DROPPED_LOGIN]
-            .iter()
-            .any(|text| self.message.contains(text));
-        let cannot_begin = self.precedes_work() && (is_outage_before_work(code) || is_stale_connection);
-        self.retryable || follows_deadlock || cannot_begin || is_transient_code(code)
-    }
-
-    /// Returns whether the error is transient, and cannot be the fault of the work.
-    pub(super) fn is_outage(&self) -> bool {
-        // PostgreSQL rejects logins with this code while it starts or stops.
-        (self.precedes_work() && self.is_transient()) || self.code.as_deref() == Some("57P03")
-    }
-
-    pub(super) fn precedes_work(&self) -> bool {
-        self.enlist_timeout_ms.is_some()
-    }
-
-    /// In a scope that has expired, returns whether a silent database used up the time, and not the work.
-    pub(super) fn has_waited_for_database(&self) -> bool {
-        self.enlist_timeout_ms
-            .is_some_and(|timeout_ms| timeout_ms >= MIN_ENLIST_TIMEOUT_MS)
-    }
-
-    pub(super) fn is_rejected_write(&self) -> bool {
-        !self.precedes_work() && matches!(self.code.as_deref(), Some("25006" | "1792"))
-    }
-
-    pub(super) fn is_lock_timeout(&self) -> bool {
-        matches!(self.code.as_deref(), Some("55P03" | "1205"))
-    }
-}
-
-impl Display for AppError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&truncate_text(redact_urls(&self.message)))
-    }
-}
-
-impl Error for AppError {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        ErrorClass::transient_if(self.is_transient()).as_source()
-    }
-}
-
-/// The error in a reply.
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(super) struct Failure {
-    pub(super) error: FailureKind,
-    /// The HTTP status with which the application should respond.
-    pub(super) status: u16,
-    pub(super) message: String,
-    /// Set if the agent knows the cause better than the application does.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) reason: Option<&'static str>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename_all = "snake_case")]
-pub(super) enum FailureKind {
-    Retry,
-    Failed,
-    InDoubt,
-}
-
-impl Failure {
-    pub(super) fn new(status: StatusCode, message: impl Display) -> Self {
-        Self {
-            error: match status {
-                StatusCode::SERVICE_UNAVAILABLE => FailureKind::Retry,
-                _ => FailureKind::Failed,
-            },
-            status: status.as_u16(),
-            message: truncate_to(message.to_string(), MAX_FAILURE_BYTES),
-            reason: None,
-        }
-    }
-
-    /// Reports a bug or a wrong configuration.
-    pub(super) fn invalid(message: impl Display) -> Self {
-        Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
-    }
-
-    pub(super) fn retry(message: impl Display) -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
-    }
-
-    /// See [`TransactionHandle::response_status`].
-    pub(super) fn with_status_for(mut self, txn: &TransactionHandle) -> Self {
-        let status = StatusCode::from_u16(self.status).expect("it was a valid status");
-        self.status = txn.response_status(status).as_u16();
-        self
-    }
-
-    pub(super) fn because(mut self, reason: &'static str) -> Self {
-        self.reason = Some(reason);
-        self
-    }
-
-    /// Unlike a transaction, the request is safe to repeat, and the repetition reports its result.
-    pub(super) fn barrier_in_doubt(cause: impl Display) -> Self {
-        Self {
-            error: FailureKind::InDoubt,
-            ..Self::retry(format!(
-                "the step's request may have taken effect, so repeat it: {cause}"
-            ))
-        }
-    }
-
-    pub(super) fn of_barrier(error: BarrierError) -> Self {
-        let reason = match error {
-            BarrierError::Cancelled => "cancelled",
-            BarrierError::Confirmed => "confirmed",
-            BarrierError::NotTried => "not_tried",
-            BarrierError::Mismatch => "mismatch",
-            BarrierError::Expired => "expired",
-            BarrierError::Resource(ResourceError::Unavailable(cause)) if cause.is::<ReplicationError>() => {
-                return Self::barrier_in_doubt(cause);
-            }
-            error => return error.into(),
-        };
-        Self::new(StatusCode::CONFLICT, error).because(reason)
-    }
-}
-
-impl<E: Error + 'static> From<E> for Failure {
-    fn from(error: E) -> Self {
-        let mut failure = Self::new(
-            http_status(&error as &(dyn Error + 'static)),
-            error_message(&error),
-        );
-        match ErrorClass::of(&error) {
-            ErrorClass::MayHaveCommitted => failure.error = FailureKind::InDoubt,
-            ErrorClass::DeadlineExceeded => failure.reason = Some("deadline"),
-            _ => {}
-        }
-        match caused_by(&error) {
-            Some(transaction::Error::Overlap(_)) => failure.reason = Some("overlap"),
-            Some(transaction::Error::Deadlock(_)) => failure.reason = Some("deadlock"),
-            Some(transaction::Error::SiblingLock) => failure.reason = Some("sibling"),
-            _ => {}
-        }
-        failure
-    }
 }

@@ -12,8 +12,8 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::app_error::AppError;
 use super::database::{Database, Running};
-use super::protocol::AppError;
 use super::reply::JobDescription;
 use super::workers::{CountGuard, WorkerTracker};
 use crate::error::BoxError;

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use serde::Serialize;
 use synod_proto::ids::Gtid;
 
-use super::protocol::{Failure, Headers};
+use super::failure::Failure;
+use super::protocol::Headers;
 use crate::inbox::Delivery;
 use crate::steps::{Phase, StepId};
 use crate::stores::sql::scripts::Scripts;

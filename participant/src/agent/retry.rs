@@ -6,7 +6,8 @@ use std::time::Duration;
 use http::StatusCode;
 use synod_proto::limits::DEFAULT_DEADLINE_MS;
 
-use super::protocol::{Begin, Failure, RetryRequest};
+use super::failure::{Failure, Reason};
+use super::protocol::{Begin, RetryRequest};
 use super::reply::{Reply, millis};
 use super::service::Service;
 use crate::transaction::retry::{DEFAULT_TIMEOUT, MAX_ATTEMPTS_AFTER_STEP, next_delay};
@@ -25,7 +26,7 @@ pub(super) fn attempt_deadline(begin: &Begin) -> Result<Duration, Failure> {
     if remaining_ms == 0 {
         let message =
             format!("the transaction's timeout of {timeout_ms} ms expired before this attempt began");
-        return Err(Failure::new(StatusCode::GATEWAY_TIMEOUT, message).because("deadline"));
+        return Err(Failure::new(StatusCode::GATEWAY_TIMEOUT, message).because(Reason::Deadline));
     }
     Ok(Duration::from_millis(deadline_ms.min(remaining_ms)))
 }

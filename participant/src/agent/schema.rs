@@ -5,7 +5,8 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema as _, Schema, SchemaGenerator, json_schema};
 use serde_json::{Map, Value, json};
 
-use super::protocol::{Failure, NumberedRequest, VERSION};
+use super::failure::Failure;
+use super::protocol::{NumberedRequest, VERSION};
 use super::reply::{Reply, ScopeReport};
 use crate::steps::Phase;
 

@@ -12,7 +12,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::database::{Database, Running};
-use super::protocol::{Failure, Subject};
+use super::failure::Failure;
+use super::protocol::Subject;
 use super::queue::{JobQueue, LINGER, StepSink};
 use super::service::Service;
 use super::topic::TopicHandler;

@@ -13,7 +13,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::database::{Database, TERMINATION_GRACE};
 use super::databases::{DatabaseList, Databases};
-use super::protocol::Failure;
+use super::failure::Failure;
 use super::served::ServedDatabase;
 use crate::locks::{Lease, LeaseOptions, LockError};
 use crate::outbox::check_name;

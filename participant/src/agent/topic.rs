@@ -7,8 +7,8 @@ use std::time::Duration;
 use synod_participant_core::inbox::{BatchError, InboxAction, decide};
 use tokio_util::sync::CancellationToken;
 
+use super::app_error::AppError;
 use super::duplicates::{DuplicateFinder, StoredRow};
-use super::protocol::AppError;
 use super::queue::{JobQueue, JobResult};
 use super::reply::JobDescription;
 use crate::error::BoxError;

@@ -3,33 +3,34 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use serde_json::value::RawValue;
 use synod_participant_core::scope::SavepointWork;
 use synod_participant_core::slots::STALL_TIME;
+use synod_participant_core::verdict::WorkResult;
 use synod_proto::ids::{CallId, Gtid};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument as _;
 
-use super::branch::{ScopeBranch, ScopeBranches};
+use super::app_error::AppError;
+use super::branch::ScopeBranches;
 use super::connection::{Client, ConnectionClosed};
 use super::database::TERMINATION_GRACE;
-use super::protocol::{
-    AppError, Begin, BranchReports, Failure, FailureKind, Headers, Request, RouteFields, TIMER_SLACK,
-    UndoneWork,
-};
-use super::reply::{JobDescription, Reply, ResolvedOutcome, ScopeReport, millis};
+use super::ending::{FailedWork, send_end};
+use super::failure::{Failure, FailureKind};
+use super::protocol::{Begin, BranchReports, Headers, Request, RouteFields, UndoneWork};
+use super::reply::{JobDescription, Reply, ResolvedOutcome, millis};
 use super::service::Service;
 use super::{hooks, retry};
 use crate::call::{CONTEXT_HEADER, OutgoingCall, VOTES_HEADER};
 use crate::locks::{Lock, LockError};
-use crate::resource::LockHolder;
 use crate::steps::external::{FinishTry, TryRequest};
 use crate::steps::{Phase, StepId};
 use crate::trace::headers::{TRACEPARENT, TRACESTATE, read_from_request};
 use crate::trace::spans;
-use crate::transaction::{Contention, Error, LOCK_AFTER_SNAPSHOT, Transaction, TransactionHandle};
+use crate::transaction::{
+    EarlierAttempts, Error, LOCK_AFTER_SNAPSHOT, Transaction, TransactionHandle, WorkFailure,
+};
 
 /// How long the reply to a failed `end` waits for the rollbacks, so that the next attempt finds the rows free.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(1);
@@ -82,11 +83,31 @@ pub(super) enum InitiatorEnd {
 }
 
 impl InitiatorEnd {
-    pub(super) fn into_reply(self) -> Result<Reply, Failure> {
+    pub(super) fn into_reply(self, txn: &TransactionHandle) -> Result<Reply, Failure> {
         match self {
             Self::Committed { visible } => Ok(Reply::Committed { visible }),
-            Self::CommitFailed(error) => Err(error.into()),
+            Self::CommitFailed(error) => Err(FailedWork::from(Failure::from(error)).judge(txn)),
             Self::WorkFailed(failure, _) => Err(failure),
+        }
+    }
+}
+
+/// How a callee's work has ended.
+enum CalleeEnd {
+    Prepared,
+    Failed(FailedWork),
+    Disconnected,
+}
+
+impl CalleeEnd {
+    fn for_votes(&self) -> Option<WorkFailure> {
+        match self {
+            Self::Prepared => None,
+            Self::Failed(failed) => Some(failed.for_votes()),
+            Self::Disconnected => Some(WorkFailure {
+                result: WorkResult::Failed,
+                message: DISCONNECTED.to_owned(),
+            }),
         }
     }
 }
@@ -110,11 +131,9 @@ pub(super) async fn initiate(
         Ok(admitted) => admitted,
         Err(failure) => return client.send(Err(failure)).await,
     };
-    let earlier = (
-        begin.retries,
-        begin.previous.and_then(|previous| previous.parse().ok()),
-        Duration::from_millis(begin.elapsed_ms),
-    );
+    let previous = begin.previous.and_then(|previous| previous.parse().ok());
+    let earlier =
+        EarlierAttempts::elsewhere(begin.retries, previous, Duration::from_millis(begin.elapsed_ms));
     let span = spans::agent(read_from_request(&header_map(&begin.headers)).as_ref());
     let txn = span.in_scope(|| participant.begin_attempt(options, earlier));
     if let Err(failure) = begin.route.apply_to(&txn) {
@@ -127,7 +146,7 @@ pub(super) async fn initiate(
     // Boxed, because each wrapper would copy its several kilobytes.
     let running = Box::pin(run_initiator(service, client, txn, begin.headers, None));
     let ending = running.instrument(span).await?;
-    send_end(client, &handle, ending.into_reply(), None).await
+    send_end(client, &handle, ending.into_reply(&handle), None).await
 }
 
 /// Serves an initiator's scope, from the reply that opens it until the outcome. The caller replies to `end`.
@@ -153,11 +172,14 @@ pub(super) async fn run_initiator(
         },
         Ok(WorkEnd::Failed(error)) => {
             // The abort discards what the scope knows about its waits.
-            let failure = explain(&handle, &branches.begun, &error).await;
+            let failure = FailedWork::of_application(&handle, &branches.begun, &error)
+                .await
+                .judge(&handle);
             _ = timeout(ROLLBACK_WAIT, txn.abort(&error.to_string())).await;
             Ok(InitiatorEnd::WorkFailed(failure, Some(error)))
         }
         Ok(WorkEnd::Rejected(failure)) => {
+            let failure = FailedWork::from(failure).judge(&handle);
             _ = timeout(ROLLBACK_WAIT, txn.abort(&failure.message)).await;
             Ok(InitiatorEnd::WorkFailed(failure, None))
         }
@@ -211,111 +233,38 @@ pub(super) async fn join(
         return client.send(Err(failure)).await;
     }
     let mut work = Work::new(service, &call, None, headers);
-    let mut is_connected = true;
-    // The error is classified before the votes are taken, which say whether it is retryable.
-    let working = async {
-        let failure = match work
-            .run(client, None)
-            .await
-            .inspect_err(|_| is_connected = false)?
-        {
-            WorkEnd::Prepared => return Ok(None),
-            WorkEnd::Failed(error) => explain(&call, &work.branches.begun, &error).await,
-            WorkEnd::Rejected(failure) => failure,
-        };
-        if failure.error == FailureKind::Retry {
-            call.scope().ask_for_retry();
-        }
-        Ok(Some(failure))
-    };
-    let cause = |ended: &Result<Option<Failure>, ConnectionClosed>| match ended {
-        Ok(failure) => failure.as_ref().map(|failure| failure.message.clone()),
-        Err(ConnectionClosed) => Some(DISCONNECTED.to_owned()),
-    };
+    let mut end = CalleeEnd::Disconnected;
     // Boxed, because each wrapper would copy its several kilobytes.
-    let working = Box::pin(working).map(Ok);
-    let (served, headers) = accepted.serve_to_completion(working, cause).await;
+    let working = Box::pin(async {
+        end = match work.run(client, None).await {
+            Ok(WorkEnd::Prepared) => CalleeEnd::Prepared,
+            Ok(WorkEnd::Failed(error)) => {
+                CalleeEnd::Failed(FailedWork::of_application(&call, &work.branches.begun, &error).await)
+            }
+            Ok(WorkEnd::Rejected(failure)) => CalleeEnd::Failed(failure.into()),
+            Err(ConnectionClosed) => CalleeEnd::Disconnected,
+        };
+        Ok(end.for_votes())
+    });
+    let (served, headers) = accepted.serve_to_completion(working, Clone::clone).await;
+    if let (CalleeEnd::Prepared, Err(error)) = (&end, served) {
+        end = CalleeEnd::Failed(Failure::from(error).into());
+    }
     let needs_ticket = work.needs_ticket;
     let (branches, _) = work.close();
-    let reply = match served {
-        // An overlap replaces the result of the work, even a disconnect.
-        _ if !is_connected => Err(ConnectionClosed),
-        Ok(Ok(None)) if needs_ticket => Ok(Ok(hooks::issue_ticket(call.scope()))),
-        Ok(Ok(None)) => Ok(Ok(Reply::Empty {})),
-        Ok(Ok(Some(failure))) => Ok(Err(failure)),
-        Ok(Err(ConnectionClosed)) | Err(Error::Panicked(_)) => Err(ConnectionClosed),
-        Err(error) => Ok(Err(error.into())),
+    let reply = match end {
+        CalleeEnd::Prepared if needs_ticket => Ok(hooks::issue_ticket(call.scope())),
+        CalleeEnd::Prepared => Ok(Reply::Empty {}),
+        CalleeEnd::Failed(failed) => {
+            _ = timeout(ROLLBACK_WAIT, branches.roll_back(true)).await;
+            Err(failed.judge(&call))
+        }
+        CalleeEnd::Disconnected => {
+            _ = timeout(ROLLBACK_WAIT, branches.roll_back(false)).await;
+            return Err(ConnectionClosed);
+        }
     };
-    if !matches!(reply, Ok(Ok(_))) {
-        _ = timeout(ROLLBACK_WAIT, branches.roll_back(reply.is_ok())).await;
-    }
-    send_end(client, &call, reply?, Some(header_strings(&headers))).await
-}
-
-pub(super) async fn send_end(
-    client: &mut Client,
-    txn: &TransactionHandle,
-    reply: Result<Reply, Failure>,
-    headers: Option<Headers>,
-) -> Result<(), ConnectionClosed> {
-    let mut reply = reply.map_err(|failure| failure.with_status_for(txn));
-    if let Err(failure) = &mut reply
-        && failure.error == FailureKind::Retry
-        && txn.scope().contention() == Some(Contention::Overload)
-    {
-        failure.reason = Some("overload");
-        if !failure.message.contains("overloaded") {
-            failure.message = format!("a called service is overloaded: {}", failure.message);
-        }
-    }
-    let ran_step = txn.scope().may_have_run_step();
-    client.send_end(reply, ScopeReport { ran_step, headers }).await
-}
-
-/// Classifies the error with which the application has ended a scope.
-async fn explain(txn: &TransactionHandle, branches: &[ScopeBranch], error: &AppError) -> Failure {
-    if txn.scope().remaining() <= TIMER_SLACK && error.has_waited_for_database() {
-        return Failure::retry(error.as_unreachable());
-    }
-    // The agent has terminated the application's connections, which makes their errors look transient.
-    if txn.scope().remaining().is_zero() {
-        return Error::DeadlineExceeded { gtid: txn.gtid() }.into();
-    }
-    // Elsewhere, this error means that the server has become read-only.
-    if txn.scope().is_read_only() && error.is_rejected_write() {
-        return Failure::invalid(format!("a read-only route cannot write: {error}"));
-    }
-    for branch in branches {
-        if error.is_lock_timeout() && has_waited_for_sibling(txn, branch).await {
-            return Failure::invalid(format!("{error}; {}", Error::SiblingLock)).because("sibling");
-        }
-    }
-    for ScopeBranch { database, .. } in branches {
-        if database.is_caused_by_switchover(error).await {
-            return Failure::retry(error);
-        }
-    }
-    match error.is_transient() || txn.scope().has_retryable_failure() {
-        true => Failure::retry(error),
-        false => Failure::invalid(error),
-    }
-}
-
-/// Returns whether another call of the same transaction is known to have caused a branch's lock timeout.
-async fn has_waited_for_sibling(txn: &TransactionHandle, waiter: &ScopeBranch) -> bool {
-    let id = waiter.branch.context.branch;
-    match txn.own_lock_holder(id) {
-        None => false,
-        Some(LockHolder::Sibling { .. }) => true,
-        // MariaDB names only the transaction. A repeated execution of the same call would not be there in a new one.
-        Some(_) => {
-            let Ok(Ok(prepared)) = timeout(ROLLBACK_WAIT, waiter.database.prepared()).await else {
-                return false;
-            };
-            let mut own = prepared.iter().filter(|other| other.gtid == id.gtid).peekable();
-            own.peek().is_some() && own.all(|other| other.call != id.call)
-        }
-    }
+    send_end(client, &call, reply, Some(header_strings(&headers))).await
 }
 
 impl<'a> Work<'a> {
@@ -428,12 +377,14 @@ impl<'a> Work<'a> {
         undone: UndoneWork,
     ) -> Result<WorkEnd, Failure> {
         let reported = self.branches.on_reported(branches).await;
-        self.txn.scope().check_overlap_after_work()?;
-        self.txn.scope().check_deadlock()?;
+        let scope = self.txn.scope();
+        scope.on_work_ended();
+        // An overlap or a deadlock also precedes the errors that follow here.
+        let verdict = scope.judge(error.as_ref().map_or(WorkResult::Failed, AppError::work_result));
+        if let Some(cause) = scope.error_for(&verdict) {
+            return Err(cause.into());
+        }
         if let Some(error) = error {
-            if error.overloaded {
-                self.txn.on_refused();
-            }
             return Ok(WorkEnd::Failed(error.labelled()));
         }
         reported?;

@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
+use super::app_error::AppError;
 use super::connection::{Client, ConnectionClosed};
 use super::database::TERMINATION_GRACE;
-use super::protocol::{AppError, Failure, FailureKind};
+use super::ending::send_end;
+use super::failure::{Failure, FailureKind, Reason};
 use super::queue::{Job, JobResult, Worker};
 use super::service::Service;
-use super::transaction::{InitiatorEnd, run_initiator, send_end};
+use super::transaction::{InitiatorEnd, run_initiator};
 use crate::inbox::transactional::{Recording, classify_commit_error, reconsider};
 use crate::outbox::SendError;
 use crate::transaction::{Transaction, TransactionHandle};
@@ -64,7 +66,7 @@ pub(super) async fn run_job(
             failed(reconsider(&handle, classify(failure, error.as_ref())))
         }
     });
-    send_end(client, &handle, ending.into_reply(), None).await?;
+    send_end(client, &handle, ending.into_reply(&handle), None).await?;
     Ok(true)
 }
 
@@ -92,7 +94,7 @@ fn classify(failure: &Failure, error: Option<&AppError>) -> SendError {
     match error {
         Some(error) if error.permanent => SendError::permanent(error),
         Some(error) if error.timed_out => SendError::timed_out(error),
-        _ if failure.reason == Some("deadline") => {
+        _ if failure.reason == Some(Reason::Deadline) => {
             SendError::timed_out(format!("the handler timed out: {reason}"))
         }
         _ if failure.error == FailureKind::Failed => SendError::rejected(reason),

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use http::header::CACHE_CONTROL;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use synod_participant_core::call_context::{CallContext, ContextRejection};
+use synod_participant_core::verdict::{Verdict, WorkResult};
 use tracing::Instrument as _;
 
 use super::headers::{CONTEXT_HEADER, ResponseVotes, VOTES_HEADER, encode_votes, read_context};
@@ -17,7 +18,7 @@ use crate::session::Participant;
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::trace::{self, TraceContext, spans};
 use crate::transaction::retry::{DEFAULT_RESOLVE_TIMEOUT, MIN_ABORT_WAIT};
-use crate::transaction::{Error, Scope, Transaction, TransactionHandle, TransactionOptions};
+use crate::transaction::{Error, Scope, Transaction, TransactionHandle, TransactionOptions, WorkFailure};
 
 const HOOK_WITHOUT_BRANCH: &str = "the handler has an after-commit hook, but no branch whose commit it could wait for; add the hook only after a write";
 
@@ -301,8 +302,8 @@ impl AcceptedCall {
     ///
     /// Returns the handler's response, or an error to send in its place, and the headers to add to either.
     /// There is an error if the handler panicked, if it was cancelled because it used a database's pool or held a guard
-    /// at the deadline, if branches overlap, if it is a deadlock's victim, or if it reported success although the call cannot
-    /// commit. The deadline does not cancel a handler that holds no guard.
+    /// at the deadline, if branches overlap, if it or its callee is a deadlock's victim, or if it reported success although the
+    /// call cannot commit. A callee's 500 is replaced too if it follows a conflict or an outage. The deadline does not cancel a handler that holds no guard.
     pub async fn serve<T>(
         self,
         handler: impl Future<Output = T>,
@@ -310,6 +311,7 @@ impl AcceptedCall {
     ) -> (Result<T, Error>, HeaderMap) {
         let scope = self.extension.handle.scope().clone();
         let handler = std::pin::pin!(scope.run(handler));
+        let failure = |response: &T| failure(response).map(|message| scope.failure_of_response(message));
         self.serve_to_completion(handler, failure).await
     }
 
@@ -317,7 +319,7 @@ impl AcceptedCall {
     pub(crate) async fn serve_to_completion<T>(
         mut self,
         handler: impl Future<Output = Result<T, Error>>,
-        failure: impl FnOnce(&T) -> Option<String>,
+        failure: impl FnOnce(&T) -> Option<WorkFailure>,
     ) -> (Result<T, Error>, HeaderMap) {
         let scope = self.extension.handle.scope().clone();
         let span = match &self.role {
@@ -331,59 +333,60 @@ impl AcceptedCall {
         };
         let caught = crate::panic::catch(handler).instrument(span.clone()).await;
         let mut result = caught.unwrap_or_else(|panic| Err(Error::Panicked(panic)));
-        result = scope
-            .check_overlap_after_work()
-            .and(scope.check_victim())
-            .and(result);
-        let cause = match &result {
+        scope.on_work_ended();
+        let mut failure = match &result {
             Ok(response) => failure(response).or_else(|| scope.refusal()),
-            Err(error) => Some(error_message(error)),
+            Err(error) => Some(WorkFailure::of(error)),
         };
+        if failure.is_none()
+            && !scope.is_initiator()
+            && let Err(error) = prepare(&scope).instrument(span).await
+        {
+            failure = Some(WorkFailure::of(&error));
+            result = Err(error);
+        }
+        let verdict = scope.judge(
+            failure
+                .as_ref()
+                .map_or(WorkResult::Succeeded, |failure| failure.result),
+        );
+        let mut cause = failure.map(|failure| failure.message);
+        if let Some(error) = scope.replacement_for(&verdict) {
+            cause = Some(error_message(&error));
+            result = Err(error);
+        }
         let context = match self.role {
             ServerRole::Callee { context, .. } => context,
             ServerRole::Initiator(txn) => {
                 return (Box::pin(decide(txn, cause)).await.and(result), HeaderMap::new());
             }
         };
-        let has_failed = match cause {
-            Some(cause) => {
-                scope.fail(&cause);
-                true
-            }
-            None => {
-                let prepared = prepare(&scope).instrument(span).await;
-                result = prepared
-                    .inspect_err(|error| scope.fail(&error_message(error)))
-                    .and(result);
-                result.is_err()
-            }
-        };
-        let votes = scope.take_votes();
+        if let Some(cause) = &cause {
+            scope.fail(cause);
+        }
+        let response = response_votes(&scope, &verdict);
         // For example, the call has more branches than a transaction may have.
-        if let (false, Some(cause)) = (has_failed, &votes.failure) {
-            scope.fail(&cause.text);
-            result = Err(Error::Invalid(cause.text.clone()));
+        if let (None, Some(rejection)) = (&cause, &response.votes.failure) {
+            scope.fail(&rejection.text);
+            result = Err(Error::Invalid(rejection.text.clone()));
         }
         self.guard.has_responded = true;
         // A cached vote would be returned to other calls, and a cached body could show aborted changes.
         let mut headers = HeaderMap::from_iter([(CACHE_CONTROL, HeaderValue::from_static("no-store"))]);
         if self.extension.is_joined.load(Ordering::Acquire) {
-            let is_retryable = scope.has_retryable_failure()
-                || scope.has_asked_for_retry()
-                || result.as_ref().is_err_and(crate::error::is_retryable);
-            let is_behind_sibling = matches!(scope.check_victim(), Err(Error::Invalid(_)));
-            let is_retryable = is_retryable && votes.overlap.is_none() && !is_behind_sibling;
-            let response = ResponseVotes {
-                is_retryable,
-                contention: scope.contention().filter(|_| is_retryable),
-                votes,
-                has_run_step: scope.may_have_run_step(),
-                route: scope.route_name(),
-                timeline: scope.timeline(),
-            };
             headers.insert(VOTES_HEADER, encode_votes(&context, response));
         }
         (result, headers)
+    }
+}
+
+fn response_votes(scope: &Scope, verdict: &Verdict) -> ResponseVotes {
+    ResponseVotes {
+        votes: scope.take_votes(),
+        failure: verdict.for_caller(),
+        has_run_step: verdict.may_have_run_step,
+        route: scope.route_name(),
+        timeline: scope.timeline(),
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, Method, StatusCode};
 use synod_participant_core::transaction::CallVotes;
+use synod_participant_core::verdict::PartFailure;
 use synod_proto::ids::CallId;
 use synod_proto::text::{redact_urls, truncate_text};
 
@@ -127,21 +128,19 @@ impl OutgoingCall {
             ));
         }
         match self.read_response(headers) {
-            Ok(Some(ResponseVotes {
-                votes, is_retryable, ..
-            })) => match votes.failure.clone() {
+            Ok(Some(ResponseVotes { votes, failure, .. })) => match votes.failure.clone() {
                 None => {
                     self.span.succeed();
                     self.pending.complete(votes);
                     Ok(())
                 }
-                Some(cause) => match self.record_failure(&cause.text, is_retryable, Some(votes)) {
+                Some(cause) => match self.record_failure(&cause.text, failure, Some(votes)) {
                     overlap @ Error::Overlap(_) => Err(overlap),
                     _ => Ok(()),
                 },
             },
-            Ok(None) => Err(self.record_failure(NO_VOTE, false, None)),
-            Err(malformed) => Err(self.record_failure(&malformed.to_string(), false, None)),
+            Ok(None) => Err(self.record_failure(NO_VOTE, PartFailure::Final, None)),
+            Err(malformed) => Err(self.record_failure(&malformed.to_string(), PartFailure::Final, None)),
         }
     }
 
@@ -153,15 +152,20 @@ impl OutgoingCall {
     /// the callee's prepared branches immediately. Without its votes, the callee may have run a step, which limits the retries.
     pub fn fail(mut self, message: &str, is_retryable: bool, headers: Option<&HeaderMap>) -> Error {
         let response = headers.and_then(|headers| self.read_response(headers).ok()?);
-        let is_retryable = is_retryable || response.as_ref().is_some_and(|response| response.is_retryable);
-        self.record_failure(message, is_retryable, response.map(|response| response.votes))
+        let (votes, reported) = response
+            .map(|response| (response.votes, response.failure))
+            .unzip();
+        let failure = reported
+            .filter(PartFailure::is_retryable)
+            .unwrap_or(PartFailure::transient_if(is_retryable));
+        self.record_failure(message, failure, votes)
     }
 
     /// Like [`fail`](Self::fail), if the request is known not to have left this process, for example because the connection
     /// was refused. It then cannot have run a step.
     pub fn fail_unsent(self, message: &str, is_retryable: bool) -> Error {
         self.pending.rule_out_step();
-        self.record_failure(message, is_retryable, None)
+        self.record_failure(message, PartFailure::transient_if(is_retryable), None)
     }
 
     /// Reads the votes, and keeps the callee's timeline and whether it ran a step.
@@ -170,7 +174,6 @@ impl OutgoingCall {
         if let Some(response) = &mut response {
             self.pending.timeline = std::mem::take(&mut response.timeline);
             self.pending.route = std::mem::take(&mut response.route);
-            self.pending.contention = response.contention.take();
             if !response.has_run_step {
                 self.pending.rule_out_step();
             }
@@ -178,12 +181,13 @@ impl OutgoingCall {
         Ok(response)
     }
 
-    fn record_failure(mut self, message: &str, is_retryable: bool, votes: Option<CallVotes>) -> Error {
+    fn record_failure(mut self, message: &str, failure: PartFailure, votes: Option<CallVotes>) -> Error {
         let message = redact_urls(message);
         self.span.fail(&message);
         let call = self.id();
         let scope = self.pending.scope().clone();
-        self.pending.fail(&message, is_retryable, votes);
+        let is_retryable = failure.is_retryable();
+        self.pending.fail(&message, failure, votes);
         if let Err(overlap) = scope.check_overlap() {
             return overlap;
         }

@@ -125,11 +125,6 @@ pub(crate) fn is_retryable_http_status(status: StatusCode) -> bool {
     matches!(status, StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE)
 }
 
-/// Gateways and service meshes are commonly configured to send a request again after these statuses.
-pub(crate) fn is_repeated_by_proxies(status: StatusCode) -> bool {
-    is_retryable_http_status(status) || status == StatusCode::GATEWAY_TIMEOUT
-}
-
 impl ErrorClass {
     pub(crate) fn of(error: &(dyn Error + 'static)) -> Self {
         let may_have_committed = |cause: &(dyn Error + 'static)| {

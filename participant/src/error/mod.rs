@@ -27,7 +27,7 @@ use text::impl_debug_as_display;
 
 pub use barrier::BarrierError;
 pub use class::{AsError, http_status, is_retryable};
-pub(crate) use class::{ErrorClass, StepMayHaveRun, is_repeated_by_proxies, is_retryable_http_status};
+pub(crate) use class::{ErrorClass, StepMayHaveRun, is_retryable_http_status};
 pub use publish::PublishError;
 pub use resource::{ResourceError, RetryAdvice};
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use synod_participant_core::inbox::{InboxAction, decide};
+use synod_participant_core::verdict::WorkResult;
 use synod_proto::history::MESSAGE_LABEL;
 use synod_proto::ids::Gtid;
 use tokio::time::{sleep, timeout};
@@ -143,12 +144,14 @@ pub(crate) async fn await_completion(participant: &Participant, gtid: Gtid) -> R
 /// Corrects a handler's error by what its transaction knows. The handler may have replaced the error of a call or a branch.
 pub(crate) fn reconsider(txn: &TransactionHandle, error: SendError) -> SendError {
     let scope = txn.scope();
+    let verdict = scope.judge(WorkResult::Failed);
+    let explanation = scope.error_for(&verdict).map(|cause| error_message(&cause));
     if error.kind == SendErrorKind::Permanent {
         error
-    } else if let Err(deadlock) = scope.check_deadlock() {
-        SendError::unavailable(error_message(&deadlock))
-    } else if scope.has_retryable_failure() {
-        SendError::unavailable(error.reason)
+    } else if verdict.retry.is_advised() {
+        SendError::unavailable(explanation.unwrap_or(error.reason))
+    } else if let Some(explanation) = explanation {
+        SendError::rejected(explanation)
     } else if !error.is_timeout && !scope.remaining().is_zero() {
         error
     } else if let Some(target) = scope.dominant_call() {

@@ -12,6 +12,7 @@ use tracing::Instrument as _;
 
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 use super::SavepointTracker;
+use super::admission::BranchReservation;
 use super::pending::PendingBranch;
 use super::scope::{IdleBranch, NOT_ENDED};
 use super::shared_branch::{self, SharedBranchLoan};
@@ -65,7 +66,7 @@ impl<R: ResourceManager> BranchTransaction<R> {
         resource: &Attached<R>,
         mode: BranchMode,
     ) -> Result<Self, Error> {
-        let (pending, start, idle) = scope.begin_branch(resource, mode)?;
+        let BranchReservation { pending, start, idle } = scope.begin_branch(resource, mode)?;
         Self::start(scope, resource, pending, start, idle).await
     }
 

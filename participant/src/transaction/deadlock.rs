@@ -10,13 +10,15 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, select_all};
 use synod_participant_core::slots::{STALL_TIME, pool_blocker};
+use synod_participant_core::verdict::EndlessWait;
 use synod_proto::deadlock::{Cycle, Wait, WaitKind, WaitReport, WaitTarget};
 use synod_proto::ids::{BranchId, Gtid, ResourceId};
 use synod_proto::text::truncate_text;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::expiry::Expiry;
 use super::progress::BlockerSource;
-use super::scope::{Expiry, Scope, ScopeState};
+use super::scope::{Scope, ScopeState};
 use super::{Attached, Error};
 use crate::resource::{LockHolder, ResourceManager, WaitSource};
 use crate::session::{ClaimStatus, Waiter};
@@ -30,15 +32,6 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time after which a victim's work is interrupted, even if its statement could not be cancelled yet.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// How contention has made a scope or one of its calls fail.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Contention {
-    /// With the description of the cycle.
-    Deadlock(String),
-    /// A pool has refused a connection.
-    Overload,
-}
 
 /// A branch that may wait for a lock or a connection.
 #[derive(Clone)]
@@ -171,7 +164,7 @@ impl Scope {
         for branch in branches {
             let (kind, blocker) = match branch.lock_holder() {
                 Some(LockHolder::Sibling { is_prepared: true }) => {
-                    return self.fail_as_victim(Expiry::SiblingLock, |state| state.watches(branch.id));
+                    return self.fail_as_victim(EndlessWait::SiblingLock, |state| state.watches(branch.id));
                 }
                 Some(LockHolder::Transaction(holder)) => (WaitKind::Lock, Some(holder)),
                 _ => (WaitKind::Connection, self.pool_blocker(&branch)),
@@ -208,20 +201,20 @@ impl Scope {
 
     /// Prevents the commit, cancels the statements that are waiting, and then rolls back. Does nothing unless `is_waiting`
     /// still holds.
-    fn fail_as_victim(self: &Arc<Self>, expiry: Expiry, is_waiting: impl FnOnce(&ScopeState) -> bool) {
+    fn fail_as_victim(self: &Arc<Self>, wait: EndlessWait, is_waiting: impl FnOnce(&ScopeState) -> bool) {
         let mut state = self.state();
         if state.expiry.is_some() || !is_waiting(&state) {
             return;
         }
-        let error = self.expiry_error(&expiry);
-        let Some(call) = state.core.fail_as_victim(&error.to_string()) else {
+        let expiry = Expiry::Victim(wait.clone());
+        let Some(call) = state
+            .core
+            .fail_as_victim(wait, &self.expiry_error(&expiry).to_string())
+        else {
             return;
         };
         state.core.votes.mark_reported();
         state.record_call(call, "the work".into());
-        if let Expiry::Deadlock(cycle) = &expiry {
-            state.record_failure(call, true).contention = Some(Contention::Deadlock(cycle.clone()));
-        }
         state.expiry = Some(expiry.clone());
         let mut waiting = state.watched.clone();
         waiting.retain(|branch| branch.lock_holder().is_some());
@@ -244,19 +237,8 @@ impl Scope {
 
     /// Fails if this scope is a victim, whose work has seen only a cancelled statement.
     pub(crate) fn check_victim(&self) -> Result<(), Error> {
-        match &self.state().expiry {
-            Some(expiry @ (Expiry::Deadlock(_) | Expiry::SiblingLock)) => Err(self.expiry_error(expiry)),
-            _ => Ok(()),
-        }
-    }
-
-    /// Like [`check_victim`](Self::check_victim), but also fails if a callee was the victim of a deadlock.
-    pub(crate) fn check_deadlock(&self) -> Result<(), Error> {
-        self.check_victim()?;
-        match self.contention() {
-            Some(Contention::Deadlock(cycle)) => Err(Error::Deadlock(cycle)),
-            Some(Contention::Overload) | None => Ok(()),
-        }
+        let wait = self.state().core.endless_wait().cloned();
+        wait.map(Error::of_wait).map_or(Ok(()), Err)
     }
 
     /// Returns once this scope has been rolled back as a victim.
@@ -302,9 +284,9 @@ impl Waiter for Scope {
     }
 
     fn on_chosen_as_victim(self: Arc<Self>, branch: BranchId, cycle: &Cycle) {
-        let expiry = Expiry::Deadlock(truncate_text(cycle.describe(Scope::gtid(&self)).to_string()));
+        let deadlock = EndlessWait::Deadlock(truncate_text(cycle.describe(Scope::gtid(&self)).to_string()));
         if let Some(WaitTarget::FencedLock(_)) = cycle.0.first().map(|wait| &wait.target) {
-            return self.fail_as_victim(expiry, ScopeState::awaits_lock);
+            return self.fail_as_victim(deadlock, ScopeState::awaits_lock);
         }
         let is_waiting = |known: &&WatchedBranch| known.id == branch && known.is_reported;
         let Some(waiting) = self.state().watched.iter().find(is_waiting).cloned() else {
@@ -316,6 +298,6 @@ impl Waiter for Scope {
         {
             waits.reserve_for_callees();
         }
-        self.fail_as_victim(expiry, |state| state.watches(branch));
+        self.fail_as_victim(deadlock, |state| state.watches(branch));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use synod_participant_core::verdict::EndlessWait;
 use synod_proto::ids::{CallId, Gtid};
 use synod_proto::session::{AbortCause, AbortKind};
 
@@ -248,6 +249,13 @@ impl Error {
         match self {
             Self::CallFailed { call, .. } => Some(*call),
             _ => None,
+        }
+    }
+
+    pub(super) fn of_wait(wait: EndlessWait) -> Self {
+        match wait {
+            EndlessWait::Deadlock(cycle) => Self::Deadlock(cycle),
+            EndlessWait::SiblingLock => Self::SiblingLock,
         }
     }
 

@@ -7,7 +7,7 @@ use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
 use tokio::time::Instant;
 
 use super::deadlock::ExternalPoolWait;
-use super::scope::Expiry;
+use super::expiry::Expiry;
 use super::{Attached, Error, IdleBranch, TransactionHandle};
 use crate::random::{random_u64, random_u64s};
 use crate::resource::{BranchContext, LockHolder, ResourceManager};
@@ -48,7 +48,7 @@ impl TransactionHandle {
         Fut: Future<Output = Result<(Box<dyn IdleBranch>, T), Error>>,
     {
         let (scope, resource) = (self.scope(), database.id());
-        let (pending, ..) = scope.begin_branch(database, BranchMode::Dedicated)?;
+        let pending = scope.begin_branch(database, BranchMode::Dedicated)?.pending;
         let id = pending.id();
         {
             let mut state = scope.state();
@@ -115,11 +115,6 @@ impl TransactionHandle {
 
     pub(crate) fn on_savepoint_rollback(&self, work: SavepointWork) {
         self.scope().state().core.on_savepoint_rollback(work);
-    }
-
-    /// Records that the application's pool has refused a connection because it is overloaded.
-    pub(crate) fn on_refused(&self) {
-        self.scope().state().was_refused = true;
     }
 
     /// Returns the holder of the lock for which a branch was last seen waiting, if that belongs to this transaction.

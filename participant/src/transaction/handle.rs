@@ -7,7 +7,6 @@ use synod_participant_core::scope::BranchMode;
 use synod_proto::ids::{CallId, Gtid};
 
 use super::{Attached, BranchTransaction, Error, Scope, TransactionOutcome};
-use crate::error::{is_repeated_by_proxies, is_retryable_http_status};
 use crate::resource::ResourceManager;
 
 /// Adds work to a global transaction: branches on this service's databases, and calls to other services.
@@ -66,13 +65,7 @@ impl TransactionHandle {
     /// initiator that uses [`begin`](crate::Participant::begin), and in the handler of a server that has no adapter.
     #[must_use]
     pub fn response_status(&self, status: StatusCode) -> StatusCode {
-        if !is_repeated_by_proxies(status) || !self.scope.may_have_run_step() {
-            return status;
-        }
-        if is_retryable_http_status(status) {
-            self.scope.ask_for_retry();
-        }
-        StatusCode::INTERNAL_SERVER_ERROR
+        self.scope.on_response(status)
     }
 
     /// Declares that this handler's or initiator's branches touch no data of a branch with another key, such as the id of

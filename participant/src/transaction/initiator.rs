@@ -182,14 +182,13 @@ impl Participant {
 
 #[cfg(feature = "agent")]
 impl Participant {
-    /// Begins another attempt of a transaction that an SDK retries. The first one began `elapsed` ago.
+    /// Begins another attempt of a transaction that an SDK retries.
     pub(crate) fn begin_attempt(
         &self,
         options: TransactionOptions,
-        (failed_count, previous, elapsed): (u32, Option<Gtid>, Duration),
+        earlier: super::EarlierAttempts,
     ) -> Transaction {
         let txn = self.begin_validated(options);
-        let earlier = super::report::EarlierAttempts::elsewhere(failed_count, previous, elapsed);
         txn.scope().state().recorder.follow(earlier);
         txn
     }

@@ -12,6 +12,9 @@
 //! | `hooks.rs` | a handler's after-commit hooks |
 //! | `savepoint.rs` | the work that a savepoint's rollback cannot undo |
 //! | `scope.rs` | the calls, branches and votes of one transaction in this process |
+//! | `admission.rs` | the begin of a call or a branch |
+//! | `expiry.rs` | the rollback at the deadline, or after a decision without this scope |
+//! | `ending.rs` | the verdict on a scope whose work has ended |
 //! | `pending.rs` | the branches and calls that have begun and not ended |
 //! | `prepare.rs` | the prepare phase of a scope's branches |
 //! | `proposals.rs` | the commit or abort that an initiator proposes |
@@ -21,11 +24,14 @@
 //! | `retry.rs` | [`Participant::transaction`](crate::Participant::transaction), which runs a transaction again after a transient failure |
 //! | `error.rs` | [`Error`] |
 
+mod admission;
 mod branch;
 mod claims;
 mod database;
 mod deadlock;
+mod ending;
 mod error;
+mod expiry;
 #[cfg(feature = "agent")]
 mod external;
 mod handle;
@@ -48,7 +54,7 @@ mod step;
 pub use branch::BranchTransaction;
 pub(crate) use branch::IdleTransaction;
 pub use database::{AsDatabase, Attached};
-pub(crate) use deadlock::Contention;
+pub(crate) use ending::WorkFailure;
 pub use error::Error;
 pub use handle::TransactionHandle;
 #[cfg(feature = "agent")]
@@ -56,6 +62,8 @@ pub(crate) use initiator::LOCK_AFTER_SNAPSHOT;
 pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};
 pub use outcome::TransactionOutcome;
 pub(crate) use pending::PendingCall;
+#[cfg(feature = "agent")]
+pub(crate) use report::EarlierAttempts;
 pub use retry::RetryOptions;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 pub(crate) use savepoint::SavepointTracker;

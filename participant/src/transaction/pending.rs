@@ -6,13 +6,14 @@ use std::time::Instant;
 use synod_participant_core::call_context::CallContext;
 use synod_participant_core::scope::{SavepointWork, TransactionScope};
 use synod_participant_core::transaction::{CallVotes, SharedBranchCalls, VoteIgnoreReason};
+use synod_participant_core::verdict::PartFailure;
 use synod_proto::history::Timeline;
 use synod_proto::ids::{BranchId, CallId};
 
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 use super::SavepointTracker;
 use super::scope::{CALL_DROPPED, NOT_ENDED};
-use super::{Contention, Error, IdleBranch, Scope};
+use super::{Error, IdleBranch, Scope};
 
 /// The reservation of a database's guard. Dropping it is a vote to abort.
 pub(super) struct PendingBranch {
@@ -103,8 +104,6 @@ pub(crate) struct PendingCall {
     pub(crate) timeline: Timeline,
     /// The callee's name for its route, likewise.
     pub(crate) route: String,
-    /// The contention that the callee has reported as the cause of its failure.
-    pub(crate) contention: Option<Contention>,
     is_finished: bool,
 }
 
@@ -115,7 +114,6 @@ impl PendingCall {
             context,
             timeline: Timeline::default(),
             route: String::new(),
-            contention: None,
             is_finished: false,
         }
     }
@@ -131,24 +129,26 @@ impl PendingCall {
 
     /// Records that the request was not sent, or that its votes report no step. Call this at most once.
     pub(crate) fn rule_out_step(&self) {
-        self.scope.state().possible_step_count -= 1;
+        self.scope.state().core.rule_out_step();
     }
 
     /// Records a complete, successful response.
     pub(crate) fn complete(mut self, votes: CallVotes) {
-        self.finish(None, false, |core, id| core.votes.on_reply(id, votes));
+        self.finish(None, PartFailure::Final, |core, id| {
+            core.votes.on_reply(id, votes)
+        });
     }
 
     /// Records a failed call. Votes that came with the response are kept, because they identify the branch
     /// that voted to abort and the branches to notify.
-    pub(crate) fn fail(mut self, message: &str, is_retryable: bool, votes: Option<CallVotes>) {
+    pub(crate) fn fail(mut self, message: &str, failure: PartFailure, votes: Option<CallVotes>) {
         // The callee's own error explains more than its status.
         let cause = votes
             .as_ref()
             .and_then(|votes| Some(votes.failure.as_ref()?.text.clone()));
         self.finish(
             Some(cause.as_deref().unwrap_or(message)),
-            is_retryable,
+            failure,
             |core, id| match votes {
                 Some(votes) => core.votes.on_failed_reply(id, votes, message),
                 None => core.votes.on_failure(id, message),
@@ -159,7 +159,7 @@ impl PendingCall {
     fn finish(
         &mut self,
         error: Option<&str>,
-        is_retryable: bool,
+        failure: PartFailure,
         record: impl FnOnce(&mut TransactionScope, CallId) -> Result<(), VoteIgnoreReason>,
     ) {
         self.is_finished = true;
@@ -170,8 +170,13 @@ impl PendingCall {
         state.recorder.finish_call(call, error, nested);
         match record(&mut state.core, call) {
             Ok(()) => {
-                let info = state.record_failure(call, is_retryable);
-                (info.contention, info.ended_at) = (self.contention.take(), Some(Instant::now()));
+                if error.is_some() {
+                    state.core.classify_failure(call, failure);
+                }
+                state
+                    .calls
+                    .entry(call)
+                    .and_modify(|info| info.ended_at = Some(Instant::now()));
             }
             Err(ignored) => tracing::debug!(%gtid, %call, %ignored, "ignoring a response"),
         }
@@ -181,7 +186,7 @@ impl PendingCall {
 impl Drop for PendingCall {
     fn drop(&mut self) {
         if !self.is_finished {
-            self.finish(Some(CALL_DROPPED), false, |core, id| {
+            self.finish(Some(CALL_DROPPED), PartFailure::Final, |core, id| {
                 core.votes.on_failure(id, CALL_DROPPED)
             });
         }

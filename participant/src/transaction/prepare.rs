@@ -2,9 +2,10 @@
 
 use futures::future::join_all;
 use synod_participant_core::branch::PendingPrepare;
+use synod_participant_core::verdict::{Cause, WorkResult};
 use synod_proto::history::SpanKind;
 
-use super::scope::Expiry;
+use super::expiry::Expiry;
 use super::{Error, IdleBranch, Scope};
 use crate::resource::PrepareResult;
 
@@ -62,22 +63,12 @@ impl Scope {
         });
         let results = join_all(preparing).await;
         self.on_closed(&mut self.state());
-        self.check_overlap()?;
-        self.check_deadlock()?;
-        results.into_iter().collect::<Result<(), _>>()?;
-        let state = self.state();
-        let Some(failed) = state.core.votes.failure() else {
-            return Ok(());
-        };
-        Err(match &state.expiry {
-            Some(expiry) => self.expiry_error(expiry),
-            None => Error::RollbackOnly {
-                gtid: self.gtid(),
-                target: state.calls[&failed.call].target.to_string(),
-                message: failed.cause.text,
-                is_retryable: state.calls[&failed.call].is_retryable,
-            },
-        })
+        let verdict = self.judge(WorkResult::Succeeded);
+        if let None | Some(Cause::Part) = verdict.cause {
+            // A branch's own error has its source, and so says more than its vote.
+            results.into_iter().collect::<Result<(), _>>()?;
+        }
+        self.error_for(&verdict).map_or(Ok(()), Err)
     }
 
     async fn prepare_one(&self, pending: PendingPrepare, tx: Box<dyn IdleBranch>) -> Result<(), Error> {

@@ -29,7 +29,7 @@ pub(super) struct ReportRecorder {
 
 /// What an attempt of [`transaction`](crate::Participant::transaction) inherits from those before it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct EarlierAttempts {
+pub(crate) struct EarlierAttempts {
     count: u32,
     first_began_at: Option<Instant>,
     /// The last one that did any work or was slow. The coordinator never learns of the others.
@@ -40,7 +40,7 @@ pub(super) struct EarlierAttempts {
 #[cfg(feature = "agent")]
 impl EarlierAttempts {
     /// Describes attempts that another process has made, of which the first began `elapsed` ago.
-    pub(super) fn elsewhere(count: u32, previous: Option<Gtid>, elapsed: std::time::Duration) -> Self {
+    pub(crate) fn elsewhere(count: u32, previous: Option<Gtid>, elapsed: std::time::Duration) -> Self {
         Self {
             count,
             first_began_at: Instant::now().checked_sub(elapsed).filter(|_| count > 0),

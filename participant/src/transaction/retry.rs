@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use synod_participant_core::verdict::{Retry, safe_status};
 use synod_proto::ids::Gtid;
 use synod_proto::text::redact_urls;
 use tokio::time::Instant;
@@ -11,9 +12,9 @@ use tracing::Instrument as _;
 
 use super::outcome::RetryOutcome;
 use super::report::EarlierAttempts;
-use super::{Committed, Contention, Error, Transaction, TransactionOptions};
+use super::{Committed, Error, Transaction, TransactionOptions, WorkFailure};
 use crate::error::text::error_message;
-use crate::error::{AsError, ErrorClass, http_status, is_repeated_by_proxies, is_retryable};
+use crate::error::{AsError, http_status, is_retryable};
 use crate::random::random_u64;
 use crate::session::Participant;
 use crate::trace::RetrySpan;
@@ -161,7 +162,8 @@ impl Participant {
     ///
     /// # Retries
     /// An attempt is retried if its error [is retryable](crate::is_retryable), or if the first call, branch or step that
-    /// failed in it did so because of a conflict or an outage. [`RetryOptions::retry_if`] overrides that. Attempts are
+    /// failed in it did so because of a conflict or an outage, unless the error is [`Error::Invalid`].
+    /// [`RetryOptions::retry_if`] overrides that. Attempts are
     /// separated by exponential backoff with jitter, so that conflicting transactions do not collide again. They end
     /// after [`max_attempts`](RetryOptions::max_attempts) or the [`timeout`](RetryOptions::timeout).
     ///
@@ -232,7 +234,7 @@ impl Participant {
             let attempt = span.start_attempt(txn.scope().span(), txn.gtid(), attempt_count);
             let working = attempt.in_scope(|| work(txn.clone())).instrument(attempt.clone());
             let worked = txn.scope().run(working).await;
-            let (error, class) = match worked.unwrap_or_else(|interrupted| Err(interrupted.into())) {
+            let (error, verdict) = match worked.unwrap_or_else(|interrupted| Err(interrupted.into())) {
                 Ok(value) => match commit_and_resolve(&txn, options.resolve_timeout)
                     .instrument(attempt)
                     .await
@@ -243,42 +245,33 @@ impl Participant {
                         return Ok((value, committed));
                     }
                     Err(error) => {
-                        // Classified before the conversion, which may lose the error.
-                        let class = ErrorClass::of(&error);
-                        (error.into(), class)
+                        // Judged before the conversion, which may lose the error.
+                        let verdict = txn.scope().judge(WorkFailure::of(&error).result);
+                        (error.into(), verdict)
                     }
                 },
                 Err(error) => {
-                    // The work may have taken a consequence of an overlap or a deadlock for a business refusal.
-                    let mut checked = txn.scope().check_overlap_after_work();
-                    // A deadlock is retried, which must not repeat another transaction that the work may have committed.
-                    if ErrorClass::of(error.as_error()) != ErrorClass::MayHaveCommitted {
-                        checked = checked.and_then(|()| txn.scope().check_deadlock());
-                    }
-                    let error = checked.map_or_else(E::from, |()| error);
-                    let mut class = ErrorClass::of(error.as_error());
-                    if class != ErrorClass::MayHaveCommitted && txn.scope().has_retryable_failure() {
-                        class = ErrorClass::Transient;
-                    }
+                    txn.scope().on_work_ended();
+                    let verdict = txn.scope().judge(WorkFailure::of(error.as_error()).result);
+                    let error = txn.scope().error_for(&verdict).map_or(error, E::from);
                     // Abort first, because the next attempt would block on this one's locks.
                     let reason = redact_urls(&error_message(error.as_error()));
                     // After a timeout, the abort continues in the background.
                     let wait = remaining().max(MIN_ABORT_WAIT);
                     let aborted = tokio::time::timeout(wait, txn.abort_by_ref(&reason)).await;
                     tracing::debug!(gtid = %txn.gtid(), attempt_count, %reason, ?aborted, "an attempt failed");
-                    (error, class)
+                    (error, verdict)
                 }
             };
             span.fail(
                 txn.scope().span(),
                 &fmt::from_fn(|f| f.write_str(&error_message(error.as_error()))),
             );
-            let is_retryable = class != ErrorClass::MayHaveCommitted
-                && txn.scope().check_overlap().is_ok()
-                && (options.retry_if)(error.as_error(), class == ErrorClass::Transient);
-            has_run_step |= txn.scope().may_have_run_step();
+            let is_retryable = verdict.retry != Retry::Forbidden
+                && (options.retry_if)(error.as_error(), verdict.retry.is_advised());
+            has_run_step |= verdict.may_have_run_step;
             let mut delay = next_delay(options, attempt_count, has_run_step).filter(|_| is_retryable);
-            if txn.scope().contention() == Some(Contention::Overload) {
+            if verdict.retry == Retry::AfterOverload {
                 delay = delay.and_then(|delay| self.delay_after_overload(delay));
             }
             let delay = delay.filter(|&delay| delay < remaining());
@@ -327,7 +320,8 @@ impl Drop for AttemptGuard<'_> {
 
 /// Replaces an error whose status would make a proxy run the steps again.
 fn after_step<E: From<Error> + AsError<M>, M>(gtid: Gtid, error: E) -> E {
-    if !is_repeated_by_proxies(http_status(&error)) {
+    let status = http_status(&error).as_u16();
+    if safe_status(status, true) == status {
         return error;
     }
     E::from(Error::AfterStep {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use synod_participant_core::scope::{SavepointWork, StepStart};
 use synod_participant_core::step::{Phase, StepId};
 use synod_participant_core::transaction::CallRejection;
+use synod_participant_core::verdict::PartFailure;
 use synod_proto::ids::{ExecutionId, ResourceId};
 use synod_proto::text::redact_urls;
 
@@ -112,7 +113,9 @@ impl PendingTry {
     fn finish_with_failure(&mut self, cause: &str, is_retryable: bool) {
         self.is_finished = true;
         let mut state = self.scope.state();
-        state.record_failure(self.start.call, is_retryable);
+        state
+            .core
+            .classify_failure(self.start.call, PartFailure::transient_if(is_retryable));
         state.recorder.finish(self.start.call, Some(cause));
         state.core.fail_step(self.start, cause, self.is_required);
     }

@@ -1677,7 +1677,7 @@ pub mod coordinator_server {
 /// The part of both messages whose meaning never changes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallHeaderVersion {
-    /// The lowest version that a reader must implement. Required; at least 1.
+    /// The lowest version that a reader must implement. Required; at least 2.
     #[prost(uint32, tag = "1")]
     pub min_reader_version: u32,
 }

@@ -280,7 +280,7 @@ impl Fleet {
             ];
             let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
             let agent = build.start_agent("shop", &socket, &variables).await;
-            let application = Application::connect(&socket, &self.url).await?;
+            let application = Application::new(&socket, &self.url);
             let topics = (0..TOPIC_COUNT).map(|number| json!({ "topic": format!("topic-{number}") }));
             let steps = (0..STEP_COUNT).map(|number| json!({ "step": format!("step-{number}") }));
             let mut workers = JoinSet::new();
@@ -309,7 +309,7 @@ impl Fleet {
                 .start_agent_without_coordinator("shop", &socket, &variables)
                 .await,
         );
-        let application = Application::connect(&socket, &self.url).await?;
+        let application = Application::new(&socket, &self.url);
         for _ in 0..WORKERS_PER_INSTANCE {
             let subscription = json!({ "topic": "topic-0" });
             application

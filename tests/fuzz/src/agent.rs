@@ -28,7 +28,7 @@ fn run(input: &[u8]) -> bool {
 /// Returns each request of the test vectors, after a handshake.
 fn seeds() -> Vec<Vec<u8>> {
     let vectors: Value =
-        serde_json::from_str(include_str!("../../../participant/sdk/vectors.json")).expect("JSON");
+        serde_json::from_str(include_str!("../../../participant/sdk/vectors/sessions.json")).expect("JSON");
     let sessions = vectors["sessions"].as_object().expect("an object").values();
     let exchanges = sessions.flat_map(|session| session.as_array().expect("an array"));
     let hello = json!({ "op": "hello", "seq": 1, "version": synod::agent::VERSION });

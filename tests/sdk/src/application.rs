@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::sql::{Sql, join_script};
-use crate::wire::{VERSION, Wire};
+use crate::wire::Wire;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -68,7 +68,6 @@ pub struct Job {
 pub struct Application {
     socket: PathBuf,
     url: String,
-    version: u32,
 }
 
 /// Runs transactions, one at a time.
@@ -79,20 +78,16 @@ pub struct Client {
 }
 
 impl Application {
-    /// Uses the newest version of the protocol that the agent accepts, so that the agent may be of an earlier release.
-    pub async fn connect(socket: &Path, url: &str) -> Result<Self, BoxError> {
-        for version in (1..=VERSION).rev() {
-            let connected = Wire::connect_with_version(socket, version).await;
-            if connected.is_ok_and(|(_, reply)| reply["error"].is_null()) {
-                let (socket, url) = (socket.to_owned(), url.to_owned());
-                return Ok(Self { socket, url, version });
-            }
+    #[must_use]
+    pub fn new(socket: &Path, url: &str) -> Self {
+        Self {
+            socket: socket.to_owned(),
+            url: url.to_owned(),
         }
-        Err("the agent accepts no version of the protocol".into())
     }
 
     async fn wire(&self) -> Result<Wire, BoxError> {
-        Ok(Wire::connect_with_version(&self.socket, self.version).await?.0)
+        Ok(Wire::connect(&self.socket).await?)
     }
 
     pub async fn client(&self) -> Result<Client, BoxError> {
@@ -145,8 +140,7 @@ impl Application {
         let mut connection = None;
         loop {
             let job = request(&mut wire, json!({ "op": "next" })).await?;
-            // Before version 5 of the protocol, a job has only one.
-            let message = job.get("message").unwrap_or(&job["messages"][0]);
+            let message = &job["messages"][0];
             let content = match (message["body"].as_str(), job["step"]["input"].as_str()) {
                 (Some(body), _) => {
                     String::from_utf8(base64::engine::general_purpose::STANDARD.decode(body)?)?

@@ -12,14 +12,10 @@ use tokio::net::UnixStream;
 /// The version of the protocol that the harness implements.
 pub const VERSION: u32 = 6;
 
-/// Earlier versions do not number their requests.
-const FIRST_NUMBERED_VERSION: u32 = 2;
-
 #[derive(Debug)]
 pub struct Wire {
     stream: BufReader<UnixStream>,
     request_count: u64,
-    version: u32,
 }
 
 impl Wire {
@@ -27,31 +23,18 @@ impl Wire {
         Self {
             stream: BufReader::new(stream),
             request_count: 0,
-            version: VERSION,
         }
     }
 
     pub async fn connect(path: &Path) -> io::Result<Self> {
-        Ok(Self::connect_with_version(path, VERSION).await?.0)
-    }
-
-    /// Also returns the reply to `hello`.
-    pub async fn connect_with_version(path: &Path, version: u32) -> io::Result<(Self, Value)> {
-        let mut wire = Self {
-            version,
-            ..Self::new(UnixStream::connect(path).await?)
-        };
-        let reply = wire
-            .request(&json!({ "op": "hello", "version": version }))
+        let mut wire = Self::new(UnixStream::connect(path).await?);
+        wire.request(&json!({ "op": "hello", "version": VERSION }))
             .await?;
-        Ok((wire, reply))
+        Ok(wire)
     }
 
     /// Numbers a request, and returns its reply without the number. Fails if the reply has another one.
     pub async fn request(&mut self, request: &Value) -> io::Result<Value> {
-        if self.version < FIRST_NUMBERED_VERSION {
-            return self.exchange(request).await;
-        }
         let request = self.numbered(request);
         let mut reply = self.exchange(&request).await?;
         if reply["seq"] != request["seq"] {

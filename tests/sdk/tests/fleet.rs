@@ -131,9 +131,7 @@ impl Fleet {
     }
 
     async fn add_worker(&mut self, agent: usize, subscription: Value, duration: Duration) {
-        let application = Application::connect(&self.agents[agent].socket, &self.url)
-            .await
-            .unwrap();
+        let application = Application::new(&self.agents[agent].socket, &self.url);
         let starting = application.start_worker(&mut self.workers, subscription, duration, &self.job_sender);
         starting.await.unwrap();
     }

@@ -16,6 +16,7 @@ mod operation;
 mod ordinary_programs;
 mod protocol;
 mod tenants;
+mod vectors;
 mod workers;
 
 use std::panic::AssertUnwindSafe;

@@ -1,6 +1,5 @@
 //! What the agent does with a client that is wrong.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -9,55 +8,8 @@ use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::worker::Worker;
 use synod_sdk_tests::{Engine, World, schema};
-use tokio::net::UnixStream;
 
 use crate::adapter;
-
-/// In `expected`, the string `*` stands for any value.
-fn matches(expected: &Value, actual: &Value) -> bool {
-    match expected.as_object() {
-        Some(fields) => fields.iter().all(|(name, value)| {
-            actual
-                .get(name)
-                .map_or(value.is_null(), |other| matches(value, other))
-        }),
-        None => expected == "*" || expected == actual,
-    }
-}
-
-async fn check_vectors(world: &World) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../participant/sdk/vectors.json");
-    let vectors: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
-    for (name, exchanges) in vectors["sessions"].as_object().unwrap() {
-        let (mut wire, mut previous) = (
-            Wire::new(UnixStream::connect(world.socket(0)).await.unwrap()),
-            Value::Null,
-        );
-        for exchange in exchanges.as_array().unwrap() {
-            let mut request = exchange["send"]
-                .as_str()
-                .map_or_else(|| exchange["send"].to_string(), str::to_owned);
-            for field in ["gtid", "call", "id"] {
-                request = request.replace(&format!("\"${field}\""), &previous[field].to_string());
-            }
-            wire.write(&request).await.unwrap();
-            let reply = wire.read().await.unwrap();
-            assert!(
-                matches(&exchange["receive"], &reply),
-                "{name}: {request} got {reply}"
-            );
-            if exchange["send"]["seq"].is_u64() {
-                schema::check_reply(&exchange["send"], &reply).unwrap();
-            }
-            for (field, value) in reply.as_object().unwrap() {
-                previous[field] = value.clone();
-            }
-            if exchange["closed"] == true {
-                wire.read().await.unwrap_err();
-            }
-        }
-    }
-}
 
 /// Begins a branch on `a`, whose `begin` script runs on a connection to `url`. Returns the `end` script.
 async fn enlist(world: &World, url: &str, id: &str) -> (Wire, Sql, String) {
@@ -127,7 +79,6 @@ async fn check_application_has_time_to_roll_back(world: &World) {
 async fn t24_agent_believes_no_client() {
     let world = World::without_apps(adapter(Engine::Postgres)).await;
     let (url, end) = (world.login_url(0, "a"), json!({ "op": "end" }));
-    check_vectors(&world).await;
     check_application_has_time_to_roll_back(&world).await;
 
     // A client that reports success without preparing loses its connection.

@@ -18,6 +18,7 @@
 //! Invariant: a branch is a pending call in the vote set from `begin` or `begin_step` until it votes, and so is a try
 //! until it ends. A branch or try that is lost on any path therefore prevents the commit.
 
+mod findings;
 mod locks;
 mod route;
 mod savepoint;
@@ -37,6 +38,7 @@ use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::time::Duration;
+use findings::Observations;
 use route::RouteDeclaration;
 use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_BRANCHES;
@@ -60,6 +62,7 @@ pub struct TransactionScope {
     successful_tries: BTreeMap<StepId, CallId>,
     /// For each branch above `READ COMMITTED`, the earliest time at which it may have taken its snapshot.
     snapshots: BTreeMap<CallId, Duration>,
+    observations: Observations,
     /// Whether the work has finished, so that no call or branch can be added.
     is_closed: bool,
 }
@@ -146,6 +149,7 @@ impl TransactionScope {
             offered: BTreeMap::new(),
             successful_tries: BTreeMap::new(),
             snapshots: BTreeMap::new(),
+            observations: Observations::default(),
             is_closed: false,
         }
     }
@@ -165,7 +169,6 @@ impl TransactionScope {
         let upstream = &context.upstream;
         scope.votes.accesses = AccessSet::inheriting(upstream.accesses.clone());
         scope.votes.is_read_only = upstream.is_read_only;
-        scope.votes.has_older_initiator = upstream.has_older_initiator;
         scope
     }
 
@@ -391,20 +394,6 @@ impl TransactionScope {
     /// transaction was decided without them. The driver must drop their local transactions.
     pub fn roll_back_all(&mut self, cause: &str) {
         self.roll_back_where(|_| true, cause);
-    }
-
-    /// Prevents the commit, because one of the scope's waits can never end (T28). The failure is that of a call which the
-    /// application does not know, so it remains even if the work ignores its errors or discards the branch.
-    ///
-    /// Returns the id of that call. Returns `None` and does nothing if every branch has voted, or if the scope accepts no
-    /// further call, in which case it cannot commit anyway.
-    pub fn fail_as_victim(&mut self, cause: &str) -> Option<CallId> {
-        if self.is_closed && self.votes.pending().next().is_none() {
-            return None;
-        }
-        let call = self.votes.call().ok()?;
-        self.votes.on_failure(call, cause).ok()?;
-        Some(call)
     }
 
     /// Excludes an outgoing call from the transaction.

@@ -672,10 +672,17 @@ fn t28_scope_can_become_a_victim_until_its_last_vote() {
         assert!(scope.end(id));
         let vote = scope.close(NOW).remove(0).complete(PrepareResult::Durable);
         if !has_voted {
-            assert!(scope.fail_as_victim("deadlock").is_some());
+            assert!(
+                scope
+                    .fail_as_victim(crate::verdict::EndlessWait::SiblingLock, "blocked")
+                    .is_some()
+            );
         }
         scope.on_vote(vote, INSTANCE).unwrap();
-        assert_eq!(scope.fail_as_victim("deadlock"), None);
+        assert_eq!(
+            scope.fail_as_victim(crate::verdict::EndlessWait::SiblingLock, "blocked"),
+            None
+        );
         assert_eq!(scope.take_votes().unwrap().failure.is_none(), has_voted);
     }
 }

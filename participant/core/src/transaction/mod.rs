@@ -67,8 +67,6 @@ pub struct VoteSet {
     pub(crate) accesses: AccessSet,
     /// Whether neither this scope nor its callees may write.
     pub(crate) is_read_only: bool,
-    /// See [`UpstreamState::has_older_initiator`].
-    pub(crate) has_older_initiator: bool,
     /// Locks that must be held for the commit to succeed.
     required_locks: BTreeSet<RequiredLock>,
     /// Whether the leader's history has been told that the transaction is running.
@@ -92,7 +90,6 @@ impl VoteSet {
             rejected: None,
             accesses: AccessSet::default(),
             is_read_only: false,
-            has_older_initiator: false,
             required_locks: BTreeSet::new(),
             is_reported: false,
             state: TransactionState::Open,
@@ -162,7 +159,6 @@ impl VoteSet {
             upstream: UpstreamState {
                 accesses: self.accesses.preceding(),
                 is_read_only: self.is_read_only,
-                has_older_initiator: self.has_older_initiator,
             },
         }
     }

@@ -63,7 +63,7 @@ type joinMarker struct {
 // Serve is [synod.Client.Serve] for the integration of a framework that is built on net/http. It holds the response of
 // handle, and sends it with the votes. If that response is missing or does not reflect the result, Serve sets only the
 // header with the votes, and returns an error. The caller must then respond, for example with [WriteError]. Serve itself
-// responds to [synod.ErrOverlap], so that no error handler can turn that into a business refusal.
+// responds to an overlap or a deadlock, so that no error handler can turn that into a business refusal.
 func Serve(
 	client *synod.Client, route synod.Route, w http.ResponseWriter, r *http.Request,
 	handle func(http.ResponseWriter, *http.Request) error,
@@ -88,8 +88,8 @@ func Serve(
 		return held.checkSuccess(ctx)
 	})
 
-	isOverlap := errors.Is(err, synod.ErrOverlap)
-	isAccurate := !isOverlap && held.reflects(err)
+	isOverridden := synod.OverridesResponse(err)
+	isAccurate := !isOverridden && held.reflects(err)
 	if isAccurate {
 		clear(w.Header())
 		maps.Copy(w.Header(), held.sentHeader)
@@ -101,7 +101,7 @@ func Serve(
 	if !isAccurate || errors.Is(err, synod.ErrUsage) {
 		client.Logger().WarnContext(r.Context(), "a call failed", "path", r.URL.Path, "error", err)
 	}
-	if isOverlap {
+	if isOverridden {
 		WriteError(w, err)
 		return nil
 	}
@@ -225,13 +225,13 @@ func (h *heldResponse) reflects(result error) bool {
 	switch {
 	case h.status < h.minFailureStatus:
 		return result == nil
-	case h.status < 500:
-		return true
 	case isRepeatedByProxies(h.status):
 		return synod.HTTPStatus(result) != http.StatusInternalServerError
+	case h.status != http.StatusInternalServerError:
+		return true
 	}
-	// Synod may know more than the handler: a more specific status, such as 503 after a deadlock, or the cause.
+	// Synod may know more than the handler: a more specific status, such as 503 after a conflict, or the cause.
 	var own *synod.Error
-	knowsCause := errors.As(result, &own) && own.Reason != ""
+	knowsCause := errors.As(result, &own) && (own.Reason != "" || own.Kind == synod.ErrRetryable)
 	return synod.HTTPStatus(result) == http.StatusInternalServerError && !knowsCause
 }

@@ -49,8 +49,9 @@ type request struct {
 }
 
 type reportedError struct {
-	Message, Code     string
-	Retryable, Unsent bool
+	Message, Code                                    string
+	Retryable, Overloaded, Permanent, Misuse, Unsent bool
+	InDoubt                                          bool `json:"in_doubt"`
 }
 
 // obstacle is a call or a try that prevents the commit.
@@ -65,8 +66,7 @@ type session struct {
 	client  any
 	replies bytes.Buffer
 
-	// The route is optional, and began during a call. A call carries no header here, so it is taken for that call's callee.
-	hasCaller bool
+	isCallee bool
 
 	opening       request
 	gtid          string
@@ -147,7 +147,7 @@ func (s *session) serve(req request) fields {
 		return fields{"end": s.endScript}
 	case "decide":
 		s.decide(req)
-		return outcome(s.commits && s.opening.Mode != "read_only")
+		return outcome(s.commits && !s.isReadOnly())
 	case "end":
 		return s.onEnd(req)
 	case "resolve":
@@ -161,7 +161,8 @@ func (s *session) serve(req request) fields {
 func (s *session) onBegin(req request) fields {
 	s.opening = req
 	s.gtid = newID()
-	s.hasCaller = req.Mode == "optional" && len(s.agent.runningCalls) > 0
+	// A call carries no header here, so a route that begins during a call is taken for its callee.
+	s.isCallee = req.Mode == "required" || req.Mode != "" && len(s.agent.runningCalls) > 0
 	deadlineMS := cmp.Or(req.DeadlineMS, defaultDeadlineMS)
 	timeoutMS := min(deadlineMS, cmp.Or(req.TimeoutMS, deadlineMS))
 	return fields{"gtid": s.gtid, "timeout_ms": timeoutMS, "lock_timeout_ms": lockTimeoutMS}
@@ -217,7 +218,7 @@ func (s *session) removeObstacle(id string) (removed obstacle, found bool) {
 }
 
 func (s *session) onTry(req request) fields {
-	if s.opening.Mode == "read_only" {
+	if s.isReadOnly() {
 		return failure(http.StatusInternalServerError, "only a transaction that may write can run a step")
 	}
 	id := newID()
@@ -241,13 +242,10 @@ func (s *session) onTried(req request) {
 	}
 }
 
-// isCallee reports whether the scope is that of a route which needs a caller's transaction.
-func (s *session) isCallee() bool {
-	return s.opening.Mode == "required" || s.opening.Mode == "read_only"
-}
+func (s *session) isReadOnly() bool { return s.opening.Mode == "read_only" }
 
 func (s *session) onLock(req request) fields {
-	if s.isCallee() {
+	if s.isCallee || s.isReadOnly() {
 		return failure(http.StatusInternalServerError, "only the initiator of a transaction that may write can take a lock")
 	}
 	if s.fencingTokens[req.Name] == 0 {
@@ -291,7 +289,7 @@ func (s *session) decide(req request) {
 	case len(req.Undone.Steps) > 0 || len(req.Undone.Databases) > 0:
 		s.failure = failure(http.StatusInternalServerError, "a savepoint was rolled back, but it contained a step or a write to "+
 			"another database, which would commit; move that work out of the savepoint, or let the error abort the transaction")
-	case s.gtid != "" && !s.isCallee() && !s.hasCaller && len(faults) > 0:
+	case s.gtid != "" && !s.isCallee && !s.isReadOnly() && len(faults) > 0:
 		s.agent.faults = faults[1:]
 		s.commits = faults[0].commits
 		s.failure = failure(http.StatusServiceUnavailable, "the test has made this commit fail")
@@ -306,10 +304,15 @@ func (s *session) onEnd(req request) fields {
 	switch {
 	case req.Error == nil:
 		s.decide(req)
-	case len(s.obstacles) > 0:
+	case req.Error.Misuse || req.Error.Permanent || req.Error.InDoubt:
+		s.failure = failure(http.StatusInternalServerError, "the work failed: "+req.Error.Message)
+	case len(s.obstacles) > 0 && s.obstacles[0].failure["error"] == "retry":
 		s.failure = s.obstacles[0].failure
 	default:
 		s.failure = failureFor(req.Error, http.StatusInternalServerError, "the work failed")
+		if req.Error.Overloaded {
+			s.failure["reason"] = "overload"
+		}
 	}
 	s.apply(s.commits && req.Error == nil)
 

@@ -29,12 +29,6 @@ func TestMismatchedReplyToEndIsResolved(t *testing.T) {
 	}
 }
 
-func TestRejectionByAnOlderAgentIsReported(t *testing.T) {
-	f := newFixture(t, "pgx")
-	f.client = f.proxiedClient(onReplyTo("hello", func(message) []message { return errorReply(nil, "failed") }))
-	f.expectError(f.transact(insertWork), synod.ErrAborted, "from the proxy")
-}
-
 func TestUnconfirmedBarrierIsInDoubt(t *testing.T) {
 	f := newFixture(t, "pgx")
 	client := f.proxiedClient(onReplyTo("end", func(reply message) []message { return errorReply(reply, "in_doubt") }))

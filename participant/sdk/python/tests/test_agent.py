@@ -15,7 +15,7 @@ from synod.psycopg import enlist, register
 from synod.testing import dev_agent
 from synod.wsgi import SynodMiddleware
 
-VECTOR = json.loads((Path(__file__).parents[2] / "vectors.json").read_text())["handshake"]
+VECTOR = json.loads((Path(__file__).parents[2] / "vectors/sessions.json").read_text())["handshake"]
 
 
 def test_wrong_token_and_version_are_named(synod_agent, monkeypatch):
@@ -24,12 +24,6 @@ def test_wrong_token_and_version_are_named(synod_agent, monkeypatch):
     monkeypatch.setattr(_agent, "VERSION", 7)
     with pytest.raises(synod.AbortedError, match=r"version 7 .* version 6"):
         synod.Client().transactional(lambda: None)()
-
-
-def test_older_agents_rejection_is_reported_without_a_number(proxy):
-    proxy.on_reply["hello"] = lambda reply: reply.update(seq=None, error="failed", message="too new", status=500)
-    with pytest.raises(synod.AbortedError, match=r"^too new$"), synod.Client(proxy.address).transaction():
-        pass
 
 
 @pytest.mark.parametrize("seq", [1, None])

@@ -1,4 +1,4 @@
-"""The order of a pool's queue, the limits on a wait, and its reports to the agent."""
+"""The limits on a wait for a pool, and its reports to the agent."""
 
 import asyncio
 import contextlib
@@ -19,116 +19,12 @@ from synod.psycopg import enlist, register
 NEVER_MS = 600_000
 
 
-def gtid_at(ms):
-    return f"00000000-{ms:04x}-7000-8000-000000000000"
-
-
-def enqueue(slots, ms, *, is_handler=False, is_initiator=False, depth=0):
-    """Return the slot of a scope that began at this time and can wait 4 s, or None if it is rejected."""
-    gtid = "" if is_handler else gtid_at(ms)
-    slot = Slot(slots, gtid=gtid, is_initiator=is_initiator, began_at=ms / 1000, depth=depth)
-    return slot if slots.enqueue(slot, 4) else None
-
-
-def test_slots_go_to_the_oldest_scope_first():
-    slots = Slots(2, clock=lambda: 0)
-    holder = enqueue(slots, 9)
-    waiters = [enqueue(slots, 5), enqueue(slots, 4, is_handler=True), enqueue(slots, 3), enqueue(slots, 5)]
-    enqueue(slots, 1).release()
-    for index in (2, 1, 0, 3):
-        assert not waiters[index].is_granted
-        holder.release()
-        holder = waiters[index]
-        assert holder.is_granted
-
-
-def test_callees_pass_older_initiators_to_the_reserved_slot():
-    now = 0
-    slots = Slots(3, clock=lambda: now)
-    slots.reserve_for_callees()
-    first, second = (enqueue(slots, ms, is_initiator=True) for ms in (1, 2))
-    callee = enqueue(slots, 9)
-    assert [slot.is_granted for slot in (first, second, callee)] == [True, False, True]
-    now = 4.999
-    callee.release()
-    assert not second.is_granted
-    now = 5
-    asyncio.run(slots.wait(Asyncio(), second, now, until_stall=True))
-    assert second.is_granted
-
-
-def test_initiators_that_a_callee_will_pass_do_not_get_it_rejected():
-    now = 0
-    slots = Slots(3, clock=lambda: now)
-    slots.reserve_for_callees()
-    for ms in (1, 2, 3):
-        enqueue(slots, ms, is_initiator=True)
-    now = 2
-    assert enqueue(slots, 8, is_initiator=True) is None
-    assert enqueue(slots, 9).is_granted
-
-
-def test_only_transactions_that_would_wait_too_long_are_rejected():
-    def admits(ms, **options):
-        if slot := enqueue(slots, ms, **options):
-            slot.release()
-        return slot is not None
-
-    now = 0
-    slots = Slots(2, clock=lambda: now)
-    earlier = [enqueue(slots, ms) for ms in (2, 3, 4, 5)]
-    now = 1
-    assert admits(9)
-    now = 1.001
-    assert [admits(9), admits(1), admits(9, is_handler=True), admits(9, depth=1)] == [False, True, True, True]
-    now = 5
-    earlier[0].release()
-    now = 5.199
-    earlier[1].release()
-    assert admits(9)
-    now = 5.201
-    assert not admits(9)
-
-
-def test_queue_is_standing_from_its_200th_scope_until_it_is_empty() -> None:
-    now = 0.0
-    slots = Slots(2, clock=lambda: now)
-    for start_ms in (0, 2000):
-        admitted = []
-        for ms in range(start_ms, start_ms + 960, 4):
-            now = ms / 1000
-            if slot := enqueue(slots, ms):
-                admitted.append(slot)
-        assert sum(not slot.is_granted for slot in admitted) == 200
-        for slot in admitted:
-            slot.release()
-
-
-def test_burst_that_is_draining_does_not_become_a_standing_queue() -> None:
-    now = 0.0
-    slots = Slots(2, clock=lambda: now)
-    admitted = [enqueue(slots, 0) for _ in range(150)]
-    for ms in range(10, 1000, 10):
-        now = ms / 1000
-        admitted.pop(0).release()
-        admitted.pop(0).release()
-        admitted.append(enqueue(slots, ms))
-        assert admitted[-1] is not None
-
-
-def test_only_the_youngest_transactions_are_reported_as_holders():
-    slots = Slots(200)
-    for ms in range(70):
-        enqueue(slots, ms)
-        enqueue(slots, ms, is_handler=True)
-    assert slots.youngest_holders() == [gtid_at(ms) for ms in range(6, 70)]
-
-
 def test_every_waiter_learns_of_a_stall_after_the_first_is_cancelled():
     async def main():
         now = 0
         slots = Slots(2, clock=lambda: now)
-        _, *waiters = [enqueue(slots, ms) for ms in range(1000)]
+        _, *waiters = requests = [Slot(slots, gtid="", is_initiator=False, began_at=0, depth=0) for _ in range(1000)]
+        assert all(slots.enqueue(slot, 4) for slot in requests)
         first, *others = [asyncio.create_task(slots.wait(Asyncio(), slot, 600, until_stall=True)) for slot in waiters]
         await asyncio.sleep(0)
         assert not any(task.done() for task in others)
@@ -223,7 +119,7 @@ def test_waiter_reports_the_holders_until_it_is_the_victim(client, proxy, small_
 
 def test_victim_is_not_retried_if_an_independent_transaction_is_in_doubt(proxy):
     def work():
-        raise synod.InDoubtError("its response was lost", gtid_at(1))
+        raise synod.InDoubtError("its response was lost", "gtid")
 
     proxy.on_reply["end"] = lambda reply: reply.update(error="retry", status=503, reason="deadlock")
     with contextlib.closing(synod.Client(proxy.address)) as client, pytest.raises(synod.AbortedError) as aborted:

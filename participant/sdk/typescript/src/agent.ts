@@ -175,15 +175,13 @@ class SocketChannel extends Channel {
       this.#isPolling = false;
       clearTimeout(timer);
     }
-    return this.#takeReply(request);
+    return this.#takeReply();
   }
 
-  #takeReply(request: Request): object {
+  #takeReply(): object {
     const reply = this.#received.takeReply();
     if (!reply) throw this.#lost;
-    // An older agent does not number its replies, and its error names both versions.
-    const isRejectedHello = request.op === 'hello' && reply.error !== undefined;
-    if (reply.seq === this.#seq || isRejectedHello) return reply;
+    if (reply.seq === this.#seq) return reply;
     this.#received = new ReplyBuffer();
     this.close(`request ${this.#seq} got a reply with the number ${reply.seq}`);
     throw this.#lost;

@@ -2,14 +2,8 @@ import { Agent, type AgentOptions } from './agent.ts';
 import { ambient, findMisuse, outside } from './ambient.ts';
 import type { DatabaseOptions } from './database.ts';
 import { guardInstalledDrivers } from './driver-guards.ts';
-import {
-  chooseError,
-  type Failure,
-  fromReply,
-  inDoubtFromReply,
-  notInTransaction,
-  UsageError,
-} from './errors.ts';
+import { chooseError } from './ending.ts';
+import { type Failure, fromReply, inDoubtFromReply, notInTransaction, UsageError } from './errors.ts';
 import { addClient, closeHints } from './hints.ts';
 import { waitForHooks } from './hooks.ts';
 import { RunningHandlers } from './hung-handlers.ts';

@@ -7,10 +7,12 @@ import {
   causeOf,
   type DriverError,
   HungHandlerError,
+  InDoubtError,
   maxCauseDepth,
   PermanentError,
   RetryableError,
   SynodError,
+  UsageError,
 } from './errors.ts';
 
 /** What Node.js and the supported libraries report for a broken connection or an exhausted pool. */
@@ -39,7 +41,12 @@ export class ErrorReporter {
 
   /** Returns an error as the agent takes it. The agent classifies a database's codes. */
   describe(error: unknown) {
-    const described = { message: summaryOf(textOf(error)), permanent: error instanceof PermanentError };
+    const described = {
+      message: summaryOf(textOf(error)),
+      permanent: error instanceof PermanentError,
+      misuse: chainOf(error).some((cause) => cause instanceof UsageError),
+      in_doubt: chainOf(error).some((cause) => cause instanceof InDoubtError),
+    };
     if (error instanceof HungHandlerError) return { ...described, timed_out: true };
     let retryable = false;
     let unsent = false;

@@ -123,20 +123,6 @@ export function nameOf(value: unknown): string {
   return Object(value)[Symbol.toStringTag] ?? value.constructor?.name ?? 'object';
 }
 
-/** Keeps the application's own error, unless the agent knows more about it. */
-export function chooseError(failure: Partial<Failure>, error: unknown): unknown {
-  if (failure.reason === 'overlap') return fromReply(failure as Failure, error);
-  // No retry helps against a mistake in the program. After a deadlock, the cancelled statement may have caused it.
-  if (error instanceof UsageError && failure.reason !== 'deadlock') return error;
-  // The caller would take the other transaction's outcome for this one's, and a retry could repeat that transaction.
-  if (error instanceof InDoubtError) {
-    return new AbortedError(`aborted, because an independent transaction is in doubt: ${error.message}`, {
-      cause: error,
-    });
-  }
-  return failure.error === 'retry' || failure.reason ? fromReply(failure as Failure, error) : error;
-}
-
 /** Whether proxies commonly send a request again after this status. */
 export function isRepeatedByProxies(status: number): boolean {
   return status >= 502 && status <= 504;

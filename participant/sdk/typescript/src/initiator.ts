@@ -3,9 +3,9 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { type Agent, outageLimitMs, repeat, timeoutMs } from './agent.ts';
 import { ambient, findMisuse } from './ambient.ts';
+import { chooseError } from './ending.ts';
 import {
   afterStep,
-  chooseError,
   type Failure,
   fromReply,
   InDoubtError,

@@ -26,8 +26,6 @@ export class PoolWait {
   /** Waits until the scope may take a connection. */
   async acquireSlot(): Promise<void> {
     const scope = this.#scope;
-    // A barrier in a step's try is work for which the last connection is reserved.
-    if (scope.kind === 'barrier' && scope.parent?.hasBranchOn(this.#pool)) return;
     const request = this.#pool.slots.enqueue(scope, Math.min(scope.lockTimeoutMs, scope.remainingMs));
     if (!request) throw this.#overloadError();
     try {

@@ -3,12 +3,12 @@
 import { STATUS_CODES } from 'node:http';
 import { type Agent, outageLimitMs, repeat, timeoutMs } from './agent.ts';
 import { ambient, withoutScope } from './ambient.ts';
+import { knowsCause, replacesResponse } from './ending.ts';
 import {
   afterStep,
   type Failure,
   findSynodError,
   fromReply,
-  isRepeatedByProxies,
   RetryableError,
   SynodError,
   statusOf,
@@ -189,14 +189,10 @@ async function runRoute(
     error: fromReply(reply as Failure, failure?.error),
     headers,
   } as const;
-  if (reply.reason === 'overlap') return rejection;
-  if (scope.ranStep && isRepeatedByProxies(status)) return rejection;
-  // The handler has seen only a symptom, such as the cancelled statement of a deadlock's victim.
-  if (status === 500 && reply.reason !== undefined) return rejection;
+  if (!failure || replacesResponse(reply, status)) return rejection;
   if (refusalStatus !== undefined && !isMistake) return { action: 'respond', headers };
-  // The caller must learn of a conflict, an outage or the deadline, which the agent has recognized.
-  const agentKnowsMore = reply.error === 'retry' || reply.reason !== undefined;
-  return failure && !agentKnowsMore ? { action: 'throw', error: failure.error, headers } : rejection;
+  const isClientError = isOwnStatus && status < 500;
+  return isClientError || !knowsCause(reply) ? { action: 'throw', error: failure.error, headers } : rejection;
 }
 
 async function commitOwnTransaction(scope: ScopeState, progress: Progress): Promise<void> {

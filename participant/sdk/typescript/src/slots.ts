@@ -32,6 +32,8 @@ export interface SlotOwner {
 
 export interface SlotRequest {
   readonly owner: SlotOwner;
+  /** The number of holders in whose `outside` work the scope has begun. */
+  readonly depth: number;
   /** Hexadecimal digits that sort the oldest scope first. */
   readonly age: string;
   readonly arrival: number;
@@ -40,15 +42,19 @@ export interface SlotRequest {
   wake?: () => void;
 }
 
-/** Grants slots, each of which is the right to one connection, to the oldest scope first. */
+/**
+ * Grants slots, each of which is the right to one connection, to the oldest scope first. The last connection is left for `outside`.
+ *
+ * A holder may be waiting for a scope that it has begun there, so deeper scopes go first. One that is deeper than all holders also
+ * gets the last connection, because no other might be released.
+ */
 export class SlotQueue {
   readonly #pool: { readonly maxConnections: number };
   readonly #now: () => number;
-  readonly #holders = new Set<SlotOwner>();
+  /** With their depths. */
+  readonly #holders = new Map<SlotOwner, number>();
   /** Sorted with `precedes`. */
   readonly #waiters: SlotRequest[] = [];
-  /** The waiters that began in `outside`, in the same order. */
-  readonly #outsiders: SlotRequest[] = [];
   #arrivalCount = 0;
   /** When the queue last became non-empty, followed by the time of each grant since then. */
   #progress: number[] = [];
@@ -66,7 +72,13 @@ export class SlotQueue {
 
   /** Requests a slot. Returns nothing if the pool is overloaded, given how long the scope can wait. */
   enqueue(owner: SlotOwner, maxWaitMs: number): SlotRequest | undefined {
-    const request = { owner, age: ageOf(owner), arrival: ++this.#arrivalCount, isGranted: false };
+    const request = {
+      owner,
+      depth: this.#depthOf(owner),
+      age: ageOf(owner),
+      arrival: ++this.#arrivalCount,
+      isGranted: false,
+    };
     if (this.#waiters.length === 0) {
       this.#progress = [this.#now()];
       this.#isFlooded = false;
@@ -75,7 +87,6 @@ export class SlotQueue {
     insert(this.#waiters, request);
     const [grantCount, waiterCount] = [this.#progress.length - 1, this.#waiters.length];
     this.#isFlooded ||= grantCount + waiterCount >= maxBurstSize && waiterCount >= grantCount;
-    if (owner.parent) insert(this.#outsiders, request);
     this.#grant();
     return request;
   }
@@ -108,7 +119,7 @@ export class SlotQueue {
 
   /** Returns the field `holders` of `pool_wait`. */
   youngestHolders(): string[] {
-    const gtids = [...this.#holders].map(({ gtid }) => gtid).filter(Boolean);
+    const gtids = [...this.#holders.keys()].map(({ gtid }) => gtid).filter(Boolean);
     return gtids.sort().slice(-maxReportedHolders);
   }
 
@@ -150,21 +161,15 @@ export class SlotQueue {
   }
 
   #countAhead(request: SlotRequest): number {
-    const children = this.#outsiders.filter(({ owner }) => this.#isChild(owner));
-    const olderChildCount = countBefore(children, request);
-    if (this.#isChild(request.owner)) return olderChildCount;
-    const youngerChildCount = children.length - olderChildCount;
-    const passesInitiators = request.owner.kind !== 'initiator' && !this.#admitsInitiator();
-    const rivals = passesInitiators
-      ? this.#waiters.filter(({ owner }) => owner.kind !== 'initiator' || this.#isChild(owner))
-      : this.#waiters;
-    return countBefore(rivals, request) + youngerChildCount;
+    const olderCount = countBefore(this.#waiters, request);
+    if (yieldsToCallees(request) || this.#admitsInitiator()) return olderCount;
+    return this.#waiters.slice(0, olderCount).filter((older) => !yieldsToCallees(older)).length;
   }
 
   #grant(): void {
     for (let next = this.#nextWaiter(); next; next = this.#nextWaiter()) {
       this.#dequeue(next);
-      this.#holders.add(next.owner);
+      this.#holders.set(next.owner, next.depth);
       next.isGranted = true;
       next.wake?.();
       this.#progress.push(this.#now());
@@ -172,38 +177,28 @@ export class SlotQueue {
     while (this.#progress.length > this.#waiters.length + spareGrantTimes) this.#progress.shift();
   }
 
-  /**
-   * A holder may be waiting for a transaction that it has begun in `outside`, so such a child goes first. It gets the last
-   * connection only if no other child holds a slot, because none might be released otherwise.
-   */
   #nextWaiter(): SlotRequest | undefined {
     const freeCount = this.#pool.maxConnections - this.#holders.size;
-    if (freeCount < 1) return undefined;
-    const child = this.#outsiders.find(({ owner }) => this.#isChild(owner));
-    if (freeCount > 1) return child ?? this.#oldestAdmitted();
-    return child && ![...this.#holders].some((holder) => this.#isChild(holder)) ? child : undefined;
-  }
-
-  #oldestAdmitted(): SlotRequest | undefined {
-    return this.#admitsInitiator()
-      ? this.#waiters[0]
-      : this.#waiters.find(({ owner }) => owner.kind !== 'initiator');
+    const admitsInitiator = this.#admitsInitiator();
+    const first = this.#waiters.find((waiter) => admitsInitiator || !yieldsToCallees(waiter));
+    if (!first || freeCount < 1) return undefined;
+    const mayTakeLast = () => first.depth > 0 && this.#holders.values().every((depth) => depth < first.depth);
+    return freeCount > 1 || mayTakeLast() ? first : undefined;
   }
 
   #admitsInitiator(): boolean {
     if (this.#now() >= this.#reservedUntil) return true;
-    const initiatorCount = [...this.#holders].filter(({ kind }) => kind === 'initiator').length;
+    const initiatorCount = [...this.#holders.keys()].filter(({ kind }) => kind === 'initiator').length;
     const slotCount = this.#pool.maxConnections - 1;
     return initiatorCount === 0 || initiatorCount + 1 < slotCount;
   }
 
-  #isChild({ parent }: SlotOwner): boolean {
-    return parent !== undefined && this.#holders.has(parent);
+  #depthOf({ parent }: SlotOwner): number {
+    return parent ? this.#depthOf(parent) + Number(this.#holders.has(parent)) : 0;
   }
 
   #dequeue(request: SlotRequest): void {
     remove(this.#waiters, request);
-    remove(this.#outsiders, request);
     this.#watchers.delete(request);
   }
 }
@@ -213,7 +208,13 @@ function ageOf({ gtid, beganAtMs }: SlotOwner): string {
   return gtid.replaceAll('-', '') || beganAtMs.toString(16).padStart(12, '0');
 }
 
+/** Whether a reservation skips it. */
+function yieldsToCallees({ owner, depth }: SlotRequest): boolean {
+  return owner.kind === 'initiator' && depth === 0;
+}
+
 function precedes(one: SlotRequest, other: SlotRequest): boolean {
+  if (one.depth !== other.depth) return one.depth > other.depth;
   return one.age === other.age ? one.arrival < other.arrival : one.age < other.age;
 }
 

@@ -52,6 +52,10 @@ interface ReportedError {
   message: string;
   code?: string;
   retryable?: boolean;
+  overloaded?: boolean;
+  permanent?: boolean;
+  misuse?: boolean;
+  in_doubt?: boolean;
   unsent?: boolean;
 }
 
@@ -100,8 +104,7 @@ export class MemoryChannel extends Channel {
   readonly #fencingTokens = new Map<string, bigint>();
   #opening: Fields | undefined;
   #gtid: string | undefined;
-  /** Whether a real agent would commit a transaction for this scope. Only such a scope takes a fault. */
-  #takesFault = false;
+  #isCallee = false;
   /** A failed call has no votes, which would show whether its callee has run a step. */
   #mayHaveRunStep = false;
   #barrierOutput = 'null';
@@ -132,6 +135,10 @@ export class MemoryChannel extends Channel {
   /** Returns the reply that opens a transactional consumer's scope. */
   openTransactionalJob(timeoutMs: number | undefined): Opening {
     return this.#onBegin({ op: 'begin', deadline_ms: timeoutMs ?? defaultHandlerTimeoutMs } as Fields);
+  }
+
+  get #isReadOnly(): boolean {
+    return this.#opening?.mode === 'read_only';
   }
 
   #serve(request: Fields): object | Promise<object> {
@@ -183,8 +190,8 @@ export class MemoryChannel extends Channel {
     this.#opening = request;
     this.#gtid = randomUUID();
     // A call carries no header here, so a route that begins during a call is taken for its callee.
-    const isOwnTransaction = request.mode === 'optional' && this.#memory.runningCalls.size === 0;
-    this.#takesFault = request.mode === undefined || isOwnTransaction;
+    const isCalled = request.mode !== undefined && this.#memory.runningCalls.size > 0;
+    this.#isCallee = request.mode === 'required' || isCalled;
     const timeoutMs = Math.min(request.deadline_ms ?? defaultDeadlineMs, request.timeout_ms ?? Infinity);
     return { gtid: this.#gtid, timeout_ms: timeoutMs, lock_timeout_ms: lockTimeoutMs };
   }
@@ -211,24 +218,26 @@ export class MemoryChannel extends Channel {
   }
 
   #onTry({ step: name, input }: Fields): object {
-    if (!this.#gtid || this.#opening?.mode === 'read_only') {
+    if (!this.#gtid || this.#isReadOnly) {
       return failure('only a transaction that may write can run a step');
     }
     const id = randomUUID();
     this.#steps.set(id, { agent: this.#agent, name, id, input });
     this.#mayHaveRunStep = true;
+    this.#failures.set(id, failure(`the try of ${name} has not finished`, 409));
     return { id, key: `${id}-try` };
   }
 
   #onTried({ id, output, error }: Fields): object {
     const step = this.#steps.get(id) as TriedStep;
     step.output = output;
+    this.#failures.delete(id);
     if (error) this.#failures.set(id, failureFor(error, `the try of ${step.name} failed`, 409));
     return {};
   }
 
   #onLock({ name }: Fields): object {
-    if (this.#opening?.mode === 'required' || this.#opening?.mode === 'read_only') {
+    if (this.#isCallee || this.#isReadOnly) {
       return failure('only the initiator of a transaction that may write can take a lock');
     }
     if (!this.#fencingTokens.has(name)) this.#fencingTokens.set(name, ++this.#memory.fencingToken);
@@ -264,16 +273,19 @@ export class MemoryChannel extends Channel {
       this.#failures.set('savepoint', failure(message));
     }
     for (const call of this.#callTargets.keys()) this.#memory.runningCalls.delete(call);
-    let [reply] = [...this.#failures.values(), ...(error ? [failureFor(error, 'the work failed')] : [])];
+    const [failedPart] = this.#failures.values();
+    let reply = error ? judge(error, failedPart) : failedPart;
     let commits = !reply;
-    const fault = commits && this.#takesFault ? this.#memory.faults.shift() : undefined;
+    // A real agent would commit a transaction only for such a scope.
+    const takesFault = this.#gtid !== undefined && !this.#isCallee && !this.#isReadOnly;
+    const fault = commits && takesFault ? this.#memory.faults.shift() : undefined;
     if (fault) {
       commits = fault.commits;
       reply = { error: fault.error, status: 503, message: 'the test has made this commit fail' };
       if (fault.error === 'in_doubt') this.#memory.unresolvable.add(this.#gtid as string);
     }
     for (const complete of this.completions.toReversed()) {
-      await complete(commits && this.#opening?.mode !== 'read_only').catch((cause: unknown) => {
+      await complete(commits && !this.#isReadOnly).catch((cause: unknown) => {
         commits = false;
         reply = failureFor(new ErrorReporter().describe(cause), 'the local transaction could not end');
       });
@@ -318,6 +330,13 @@ function failureFor(
 ): Failure {
   const result = failure(`${context}: ${message}`, status);
   return retryable || conflictCodes.includes(code) ? { ...result, error: 'retry', status: 503 } : result;
+}
+
+/** Returns the reply to an `end` with an error. */
+function judge(error: ReportedError, failedPart: Failure | undefined): Failure {
+  if (error.misuse || error.permanent || error.in_doubt) return failure(`the work failed: ${error.message}`);
+  if (failedPart?.error === 'retry') return failedPart;
+  return { ...failureFor(error, 'the work failed'), ...(error.overloaded && { reason: 'overload' }) };
 }
 
 function barrierRejection(

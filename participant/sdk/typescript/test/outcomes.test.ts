@@ -148,12 +148,6 @@ test('a mismatched reply during the work aborts, and its connection is not reuse
   assert.deepEqual(ops.slice(-5), ['lock', 'hello', 'authenticate', 'begin', 'end']);
 });
 
-test("an older agent's rejection is reported without a number", async (t) => {
-  const { synod, onReply } = await startProxy(t, agent);
-  onReply.set('hello', (reply) => failWith('failed')(Object.assign(reply, { seq: undefined })));
-  await assert.rejects(synod.transaction(write), { name: 'AbortedError', message: 'injected' });
-});
-
 test('a barrier whose commit is unconfirmed is in doubt', async (t) => {
   const { synod, onReply, ops } = await startProxy(t, agent);
   const succeed = async (tx: Scope) => void (await tx.enlist(pool));

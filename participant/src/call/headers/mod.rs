@@ -11,15 +11,14 @@ use prost::Message;
 use synod_participant_core::access::MAX_ROUTE_BYTES;
 use synod_participant_core::call_context::{CallContext, UpstreamState};
 use synod_participant_core::transaction::{CallVotes, SharedBranchCalls};
+use synod_participant_core::verdict::PartFailure;
 use synod_proto::history::Timeline;
 use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
 use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::session::AbortCause;
 use synod_proto::text::{truncate_text, truncate_to};
 use synod_proto::v1;
-use synod_proto::v1::call_votes::Contention as WireContention;
-
-use crate::transaction::Contention;
+use synod_proto::v1::call_votes::Contention;
 
 /// The request header that carries the transaction context.
 pub const CONTEXT_HEADER: HeaderName = HeaderName::from_static("synod-context-bin");
@@ -29,9 +28,6 @@ pub const VOTES_HEADER: HeaderName = HeaderName::from_static("synod-votes-bin");
 
 /// The version of `call.proto` that this library implements.
 const VERSION: u32 = 2;
-
-/// The version that has no check for overlapping branches.
-const OLDER_VERSION: u32 = 1;
 
 /// The encoding of gRPC's binary metadata.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -58,9 +54,8 @@ const EMPTY_TIMELINE_BYTES: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ResponseVotes {
     pub(super) votes: CallVotes,
-    /// Whether the failure, if any, is known to be a conflict or an outage.
-    pub(super) is_retryable: bool,
-    pub(super) contention: Option<Contention>,
+    /// What the failure in `votes`, if any, means to the caller.
+    pub(super) failure: PartFailure,
     pub(super) has_run_step: bool,
     pub(super) route: String,
     pub(super) timeline: Timeline,
@@ -76,7 +71,7 @@ pub(super) struct InvalidHeader {
 
 pub(super) fn encode_context(context: &CallContext, method: &Method) -> HeaderValue {
     encode(&v1::CallContext {
-        min_reader_version: min_reader_version(context),
+        min_reader_version: VERSION,
         cluster_id: context.cluster_id.into(),
         gtid: context.gtid.into(),
         call: context.call.0,
@@ -101,7 +96,6 @@ pub(super) fn read_context(
             upstream: UpstreamState {
                 accesses: accesses::decode(wire.accesses)?,
                 is_read_only: wire.read_only,
-                has_older_initiator: wire.min_reader_version == OLDER_VERSION && !wire.read_only,
             },
         };
         if wire.method != method.as_str() {
@@ -116,8 +110,7 @@ pub(super) fn read_context(
 pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> HeaderValue {
     let ResponseVotes {
         mut votes,
-        is_retryable,
-        contention,
+        failure,
         has_run_step,
         route,
         mut timeline,
@@ -138,7 +131,7 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
         count_seen: calls.count_seen,
     };
     let mut wire = v1::CallVotes {
-        min_reader_version: min_reader_version(context),
+        min_reader_version: VERSION,
         gtid: context.gtid.into(),
         call: context.call.0,
         execution: votes.execution.0,
@@ -147,16 +140,17 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
         shared: votes.shared.into_iter().map(shared).collect(),
         excluded: votes.excluded.into_iter().map(Into::into).collect(),
         failure: votes.failure.map(Into::into),
-        retryable: is_retryable,
+        retryable: failure.is_retryable(),
         timeline: Bytes::new(),
         ran_step: has_run_step,
         route,
         accesses: accesses::encode(votes.accesses),
         overlap: votes.overlap,
-        contention: contention.map(|contention| match contention {
-            Contention::Deadlock(cycle) => WireContention::Deadlock(cycle),
-            Contention::Overload => WireContention::Overload(v1::Empty {}),
-        }),
+        contention: match failure {
+            PartFailure::Deadlock(cycle) => Some(Contention::Deadlock(cycle)),
+            PartFailure::Overload => Some(Contention::Overload(v1::Empty {})),
+            PartFailure::Final | PartFailure::Transient => None,
+        },
     };
     // Only the votes of very many branches leave no space for the route or a deadlock's description. The failure stays
     // retryable.
@@ -215,26 +209,16 @@ pub(super) fn read_votes(
             .and_then(|one| one.try_into().ok());
         Ok(ResponseVotes {
             votes,
-            is_retryable: wire.retryable,
-            contention: wire.contention.map(|contention| match contention {
-                WireContention::Deadlock(cycle) => Contention::Deadlock(truncate_text(cycle)),
-                WireContention::Overload(_) => Contention::Overload,
-            }),
+            failure: match wire.contention {
+                Some(Contention::Deadlock(cycle)) => PartFailure::Deadlock(truncate_text(cycle)),
+                Some(Contention::Overload(_)) => PartFailure::Overload,
+                None => PartFailure::transient_if(wire.retryable),
+            },
             has_run_step: wire.ran_step,
             route: truncate_to(wire.route, MAX_ROUTE_BYTES),
             timeline: timeline.unwrap_or_default(),
         })
     })
-}
-
-/// An older service would drop the accesses, and would write although its caller is read-only.
-fn min_reader_version(context: &CallContext) -> u32 {
-    let upstream = &context.upstream;
-    if upstream.has_older_initiator && !upstream.is_read_only {
-        OLDER_VERSION
-    } else {
-        VERSION
-    }
 }
 
 /// Reads a failure leniently. Rejecting the header would lose `retryable` and the branches to notify.
@@ -272,7 +256,8 @@ fn decode<M: Message + Default>(value: &HeaderValue) -> Result<M, String> {
     let version = v1::CallHeaderVersion::decode(bytes.clone()).map_err(|error| error.to_string())?;
     match version.min_reader_version {
         0 => Err("`min_reader_version` is missing".to_owned()),
-        1..=VERSION => M::decode(bytes).map_err(|error| error.to_string()),
+        1 => Err("it was written by a build that predates the check for overlapping branches; upgrade that service".to_owned()),
+        VERSION => M::decode(bytes).map_err(|error| error.to_string()),
         required => Err(format!(
             "it requires version {required} of the protocol, but the service that read it implements version \
              {VERSION}; upgrade that service"

@@ -74,10 +74,7 @@ fn context() -> CallContext {
         gtid: "017f22e2-79b0-7cc3-98c4-dc0c0c07398f".parse().unwrap(),
         call: CallId(0xfffe_fdfc_fbfa_f9f8),
         deadline: UnixMillis(1_645_557_772_000),
-        upstream: UpstreamState {
-            has_older_initiator: true,
-            ..UpstreamState::default()
-        },
+        upstream: UpstreamState::default(),
     }
 }
 
@@ -155,15 +152,13 @@ fn fields_have_their_specified_meaning() {
         excluded: vec![branch(15, 16, b"resource-id-0003")],
         ..CallVotes::default()
     };
-    let is_retryable = false;
     assert_eq!(
         read_votes(&headers("votes_nested"), &context()),
         Ok(Some(ResponseVotes {
             votes,
-            is_retryable,
+            failure: PartFailure::Final,
             has_run_step: false,
             route: String::new(),
-            contention: None,
             timeline: Timeline::default()
         }))
     );
@@ -216,18 +211,16 @@ fn votes_size_is_bounded() {
             // Votes with an overlap list only excluded branches.
             overlap: (excluded_count == MAX_BRANCHES).then(|| "x".repeat(MAX_TEXT_BYTES)),
         };
-        let (votes, is_retryable) = (expected.clone(), true);
         let value = encode_votes(
             &context(),
             ResponseVotes {
-                votes,
-                is_retryable,
+                votes: expected.clone(),
                 has_run_step: true,
                 route: "x".repeat(MAX_ROUTE_BYTES),
-                contention: expected
-                    .overlap
-                    .is_none()
-                    .then(|| Contention::Deadlock("x".repeat(MAX_TEXT_BYTES))),
+                failure: match expected.overlap {
+                    Some(_) => PartFailure::Transient,
+                    None => PartFailure::Deadlock("x".repeat(MAX_TEXT_BYTES)),
+                },
                 timeline: Timeline::default(),
             },
         );
@@ -289,10 +282,9 @@ fn timeline_is_shortened_to_fit_and_ignored_if_malformed() {
     };
     let response = ResponseVotes {
         votes: votes.clone(),
-        is_retryable: false,
+        failure: PartFailure::Final,
         has_run_step: false,
         route: String::new(),
-        contention: None,
         timeline: Timeline {
             spans: vec![span; 20],
             omitted_count: 0,

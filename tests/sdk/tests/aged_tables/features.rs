@@ -68,7 +68,7 @@ impl Agent {
     }
 
     pub(super) async fn run_features(&self) {
-        let application = Application::connect(&self.socket, &self.url).await.unwrap();
+        let application = Application::new(&self.socket, &self.url);
         application
             .client()
             .await

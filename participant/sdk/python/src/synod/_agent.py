@@ -92,7 +92,7 @@ class Channel(ScopeChannel):
                 raise ConnectionAbortedError("the worker is stopping")
             line = await self.stream.receive(timeout)
             self._is_polling = False
-            reply = self._parse_reply(op, line)
+            reply = self._parse_reply(line)
             if messages := reply.get("messages"):
                 await self._receive_bodies(messages, timeout)
             return reply
@@ -121,15 +121,13 @@ class Channel(ScopeChannel):
         for message in messages:
             message["body"] = bodies.read(message["body_bytes"])
 
-    def _parse_reply(self, op: str, line: bytes) -> Reply:
+    def _parse_reply(self, line: bytes) -> Reply:
         if not line:
             raise ConnectionResetError("the agent closed the connection")
         reply = json.loads(line)
         if not isinstance(reply, dict):
             raise ValueError("the reply is not a JSON object")
-        # An older agent does not number its replies, and its error names both versions.
-        is_rejected_hello = op == "hello" and "error" in reply
-        if reply.get("seq") != self._seq and not is_rejected_hello:
+        if reply.get("seq") != self._seq:
             raise ValueError(f"request {self._seq} got a reply with the number {reply.get('seq')}")
         return reply
 

@@ -252,10 +252,7 @@ class Database[B: Branch]:
         should wait for its own pool for at most `timeout` seconds.
         """
         scope = require(is_async=self.is_async)
-        # The last connection is reserved for work that another branch is waiting for, such as a barrier in a try.
-        outer = waiting_scope()
-        blocks_a_branch = scope.kind == "barrier" and outer is not None and outer.has_branches
-        slots = None if has_connection or blocks_a_branch else self.__slots
+        slots = None if has_connection else self.__slots
         return cast(B, await scope.enlist(self, slots, connect))
 
     def deferred_operations(self) -> list[Any] | None:

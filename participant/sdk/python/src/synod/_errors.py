@@ -134,6 +134,13 @@ def after_step(error: BaseException) -> None:
         reported.status = 500
 
 
+def is_in_doubt(error: BaseException) -> bool:
+    """Return whether an exception, or a member of a group, reports a transaction that may have committed."""
+    if isinstance(error, ExceptionGroup):
+        return error.subgroup(InDoubtError) is not None
+    return isinstance(error, InDoubtError)
+
+
 def is_unsent(error: BaseException) -> bool:
     """Return whether a request has failed because no connection could be opened."""
     return any(_type_name(cause) in _FAILED_CONNECTS for cause in causes(error))
@@ -180,6 +187,12 @@ def describe(error: BaseException, earlier: Sequence[DatabaseFailure] = ()) -> d
     described: dict[str, Any] = {"message": message, "permanent": isinstance(error, PermanentError)}
     if isinstance(error, HungHandlerError):
         described["timed_out"] = True
+    *_, root = causes(error)
+    # Only the root counts, because a `UsageError` also reports that the work has ignored a conflict.
+    if isinstance(root, UsageError):
+        described["misuse"] = True
+    if any(map(is_in_doubt, causes(error))):
+        described["in_doubt"] = True
     failures = [*filter(None, map(DatabaseFailure.of, _handled_before(error))), *reversed(earlier)]
     quotes = [(start, failure) for failure in failures if (start := failure.position_in(message)) is not None]
     own_message = message[: min((start for start, _ in quotes), default=None)]

@@ -19,18 +19,9 @@ from typing import Any, Literal, get_args
 from ._agent import TIMEOUT, Agent, AgentLostError, Reply
 from ._context import ambient_scope, enclosing_transactions, incoming, require, setting
 from ._database import Hook, outside
+from ._ending import Ending
 from ._enlistment import logger
-from ._errors import (
-    REPEATED_BY_PROXIES,
-    OverlapError,
-    RetryableError,
-    SynodError,
-    UsageError,
-    after_step,
-    from_reply,
-    quote,
-    unwrap,
-)
+from ._errors import RetryableError, SynodError, UsageError, after_step, quote, unwrap
 from ._hooks import SHUTDOWN_TIMEOUT, run_hooks_after_commit, waiting_calls
 from ._initiator import Initiator, commit
 from ._io import Asyncio
@@ -307,18 +298,13 @@ class IncomingRequest:
                 waiting_calls.discard(scope)
 
     def _verdict(self, scope: Scope, reply: Reply, status: int, error: Exception | None) -> Verdict:
-        failure = from_reply(reply) if "error" in reply else None
+        ending = Ending.parse(reply)
         claims_success = self.is_success(status) and not self._has_refused
-        # A 500 is the framework's response to an exception, for which the agent may know the cause.
-        agent_knows_more = status == 500 and (reply.get("error") == "retry" or "reason" in reply)
-        would_repeat_step = scope.ran_step and status in REPEATED_BY_PROXIES
-        is_replaced = claims_success or agent_knows_more or would_repeat_step or isinstance(failure, OverlapError)
-        headers = list(reply.get("headers", {}).items())
-        if is_replaced:
-            return Verdict(headers, failure)
+        if claims_success or ending.replaces_response(status):
+            return Verdict(ending.headers, ending.failure)
         if error is not None and scope.ran_step:
             after_step(error)
-        return Verdict(headers, Verdict.for_exception(error).error if status == 500 else None)
+        return Verdict(ending.headers, Verdict.for_exception(error).error if status == 500 else None)
 
     def _check_local_statement(self) -> None:
         """Reject a statement that would commit on its own, or read the rows as they were before the view."""

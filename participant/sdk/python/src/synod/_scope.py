@@ -11,6 +11,7 @@ from typing import Any, Literal, NoReturn
 from ._agent import TIMEOUT, Agent, AgentLostError, Reply, ScopeChannel, to_milliseconds
 from ._context import Membership, membership, setting, suspended
 from ._database import Branch, Database, Hook, outside, registered_databases
+from ._ending import Ending
 from ._enlistment import Enlistment, logger
 from ._errors import (
     AbortedError,
@@ -19,7 +20,6 @@ from ._errors import (
     RetryableError,
     UsageError,
     describe,
-    from_reply,
     not_in_transaction,
     quote,
 )
@@ -133,10 +133,6 @@ class Scope:
     @property
     def is_waiting_for_connection(self) -> bool:
         return self._stall is not None
-
-    @property
-    def has_branches(self) -> bool:
-        return bool(self._enlisted)
 
     @property
     def has_rollback_only_branch(self) -> bool:
@@ -256,7 +252,7 @@ class Scope:
                     scripts = await self._take_scripts(database) if self._is_rejected(database) else None
                     with self._reporting_stall():
                         wait = PoolWait(self, database.name)
-                        slot = await self._acquire_slot(wait, slots) if slots else None
+                        slot = await self._acquire_slot(wait, database, slots) if slots else None
                         with self._recording_enlist_failure():
                             await self._begin(database, await self._connect(wait, slot, connect), scripts)
                 except BaseException as error:
@@ -295,8 +291,8 @@ class Scope:
                     self._enlist_failure["retryable"] = True
             raise
 
-    async def _acquire_slot(self, wait: PoolWait, slots: Slots) -> Slot:
-        depth = sum(ancestor.has_branches for ancestor in self._ancestors)
+    async def _acquire_slot(self, wait: PoolWait, database: Database[Any], slots: Slots) -> Slot:
+        depth = sum(ancestor.has_branch_in(database) for ancestor in self._ancestors)
         try:
             return await wait.acquire_slot(slots, depth)
         except RetryableError as error:
@@ -526,7 +522,7 @@ class Scope:
             self.disconnect()
             return error
         try:
-            return choose_error(await self.end(error), error)
+            return Ending.parse(await self.end(error)).choose_error(error)
         except AgentLostError:
             return error
 
@@ -545,12 +541,3 @@ async def _close_all(enlistments: list[Enlistment]) -> None:
     finally:
         if rest:
             await _close_all(rest)
-
-
-def choose_error(reply: Reply, error: BaseException) -> BaseException:
-    """Keep the application's own error, unless the agent knows more about it."""
-    if reply.get("error") != "retry" and "reason" not in reply:
-        return error
-    explained = from_reply(reply)
-    explained.__cause__ = error
-    return explained

@@ -56,7 +56,7 @@ class Slot:
 class Slots:
     """Grants slots to the oldest scope first, and leaves the last connection for `outside`.
 
-    A scope's depth is the number of scopes with branches in whose `outside` it has begun. Those may be waiting for it,
+    A scope's depth is the number of this pool's holders in whose `outside` it has begun. Those may be waiting for it,
     so deeper scopes go first. One that is deeper than all holders also gets the last connection, because no other
     might be released.
     """

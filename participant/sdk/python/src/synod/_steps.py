@@ -9,10 +9,11 @@ from typing import Any, Literal
 from ._agent import Agent, AgentLostError, Reply, to_milliseconds
 from ._context import ambient_scope, require
 from ._database import outside
+from ._ending import Ending
 from ._errors import AbortedError, UsageError, describe, from_reply, in_doubt_from_reply
 from ._io import run
 from ._opening import check_opening
-from ._scope import Scope, choose_error
+from ._scope import Scope
 
 Phase = Literal["try", "confirm", "cancel"]
 # Calls a function of the application, and awaits its result if the client is async.
@@ -136,7 +137,7 @@ async def guard(
             raise in_doubt_from_reply(reply) from error
         # A reply without an error means that a concurrent duplicate has done the work.
         if "error" in reply:
-            raise choose_error(reply, error)  # noqa: B904
+            raise Ending.parse(reply).choose_error(error)  # noqa: B904
     except BaseException:
         channel.stream.close()
         raise

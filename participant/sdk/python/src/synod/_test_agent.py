@@ -127,8 +127,7 @@ class MemoryChannel(Channel):
         self._agent = agent
         self._opening: Reply = {}
         self._gtid: str | None = None
-        # Whether a real agent would commit a transaction for this scope. Only such a scope takes a fault.
-        self._takes_fault = False
+        self._is_callee = False
         self._deadline = float("inf")
         self._completions: list[Completion] = []
         # For each call, try and so on, why it prevents the commit.
@@ -140,6 +139,10 @@ class MemoryChannel(Channel):
         self._may_have_run_step = False
         self._barrier_output = "null"
         self._decision: Reply | None = None
+
+    @property
+    def _is_read_only(self) -> bool:
+        return self._opening.get("mode") == "read_only"
 
     async def exchange(self, op: str, timeout: float, /, **fields: Any) -> Reply:
         if self._is_lost or self._memory.is_stopped:
@@ -207,8 +210,8 @@ class MemoryChannel(Channel):
         timeout_ms = min(request.get("deadline_ms", DEFAULT_DEADLINE_MS), request.get("timeout_ms", float("inf")))
         self._gtid = str(uuid.uuid4())
         # A call carries no header here, so a route that begins during a call is taken for its callee.
-        is_own_transaction = request.get("mode") == "optional" and not self._memory.running_calls
-        self._takes_fault = "mode" not in request or is_own_transaction
+        mode = request.get("mode")
+        self._is_callee = mode == "required" or (mode is not None and bool(self._memory.running_calls))
         return {"gtid": self._gtid, "lock_timeout_ms": LOCK_TIMEOUT_MS, **self._open(request, timeout_ms)}
 
     def open_job(self, timeout_ms: int | None, *, is_transactional: bool) -> Reply:
@@ -260,12 +263,12 @@ class MemoryChannel(Channel):
         return {}
 
     def _on_try(self, request: Reply) -> Reply:
-        if self._gtid is None or self._opening.get("mode") == "read_only":
+        if self._gtid is None or self._is_read_only:
             return _failure("only a transaction that may write can run a step")
         step = TriedStep(self._agent, request["step"], request["input"])
         self._steps[step.id] = step
         self._may_have_run_step = True
-        self._failures[step.id] = _failure(f"the try of {step.name} has not finished")
+        self._failures[step.id] = _failure(f"the try of {step.name} has not finished", status=409)
         return {"id": step.id, "key": f"{step.id}-try"}
 
     def _on_tried(self, request: Reply) -> Reply:
@@ -277,7 +280,7 @@ class MemoryChannel(Channel):
         return {}
 
     def _on_lock(self, request: Reply) -> Reply:
-        if self._opening.get("mode") in ("required", "read_only"):
+        if self._is_callee or self._is_read_only:
             return _failure("only the initiator of a transaction that may write can take a lock")
         return {"token": str(self._fencing_tokens.setdefault(request["name"], next(self._memory.fencing_tokens)))}
 
@@ -323,14 +326,16 @@ class MemoryChannel(Channel):
         self._memory.running_calls.difference_update(self._call_targets)
         failure = self._find_failure(error)
         is_committed = failure is None
-        if is_committed and self._gtid and self._takes_fault and self._memory.faults:
+        # A real agent would commit a transaction only for such a scope.
+        takes_fault = not self._is_callee and not self._is_read_only
+        if is_committed and self._gtid and takes_fault and self._memory.faults:
             fault, is_committed = self._memory.faults.pop(0)
             failure = _failure("the test has made this commit fail", error=fault)
             if fault == "in_doubt":
                 self._memory.unresolvable.add(self._gtid)
         self._decision = failure or {"visible": True, "output": self._barrier_output}
         try:
-            await self._complete(is_committed and self._opening.get("mode") != "read_only")
+            await self._complete(is_committed and not self._is_read_only)
         except Exception as cause:
             is_committed = False
             self._decision = _failure_for(describe(cause), "the local commit failed")
@@ -341,8 +346,14 @@ class MemoryChannel(Channel):
     def _find_failure(self, error: Reply | None) -> Reply | None:
         if time.monotonic() >= self._deadline:
             return _failure("the deadline has expired", status=504) | {"reason": "deadline"}
-        failures = [*self._failures.values(), *([_failure_for(error, "the work failed")] if error else [])]
-        return failures[0] if failures else None
+        failed_part = next(iter(self._failures.values()), None)
+        if error is None:
+            return failed_part
+        if error.get("misuse") or error.get("permanent") or error.get("in_doubt"):
+            return _failure(f"the work failed: {error['message']}")
+        if failed_part and failed_part["error"] == "retry":
+            return failed_part
+        return _failure_for(error, "the work failed") | ({"reason": "overload"} if error.get("overloaded") else {})
 
     async def _complete(self, commit: bool) -> None:
         try:

@@ -11,6 +11,7 @@ use futures::future::{Either, select};
 use std::rc::Rc;
 use synod::resource::{Blocker, ResourceManager};
 use synod_participant_core::session::SessionInput;
+use synod_participant_core::verdict::EndlessWait;
 use synod_proto::deadlock::{Wait, WaitKind, WaitReport};
 use synod_proto::ids::{BranchId, Gtid};
 
@@ -94,7 +95,9 @@ pub(super) fn fail_victim(state: &ProcessState, branch: BranchId, cycle_length: 
         .borrow()
         .get(&branch)
         .and_then(std::rc::Weak::upgrade);
-    let Some(scope) = scope.filter(|scope| scope.part.borrow_mut().fail_as_victim(CAUSE).is_some()) else {
+    let wait = EndlessWait::Deadlock(CAUSE.to_owned());
+    let Some(scope) = scope.filter(|scope| scope.part.borrow_mut().fail_as_victim(wait, CAUSE).is_some())
+    else {
         return state.count("victim chosen after its work");
     };
     scope.is_victim.set(true);

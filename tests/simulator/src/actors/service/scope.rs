@@ -22,12 +22,13 @@ use synod_participant_core::scope::TransactionScope;
 use synod_participant_core::session::{CallerRequest, RequestError, SessionInput};
 use synod_participant_core::step::StepId;
 use synod_participant_core::transaction::{AbortSubmission, CommitSubmission};
+use synod_participant_core::verdict::{Cause, WorkResult, judge};
 use synod_proto::history::SLOW_US;
 use synod_proto::ids::{BranchId, CallId, ClusterId, Gtid, UnixMillis};
 use synod_proto::session::{AbortCause, Decision, Progress};
 
 /// The id of the call, if one was made, and its result.
-pub(super) type WorkResult = (Option<CallId>, Result<(), String>);
+pub(super) type CallAttempt = (Option<CallId>, Result<(), String>);
 
 /// Range of the timeout after which a proposal is in doubt, in milliseconds.
 const DECIDE_TIMEOUT_MS: (u64, u64) = (100, 5_000);
@@ -116,7 +117,7 @@ impl SimScope {
         to: ActorId,
         work: &CallWork,
         retry_policy: CallRetryPolicy,
-    ) -> WorkResult {
+    ) -> CallAttempt {
         let call = match self.part.borrow_mut().call() {
             Ok(call) => call,
             Err(rejected) => return (None, Err(rejected.to_string())),
@@ -296,15 +297,22 @@ impl SimScope {
             let instance = self.state.core.borrow().instance();
             let _is_first = self.part.borrow_mut().on_vote(voted, instance);
         }
-        if let Some(overlap) = self.part.borrow().votes.overlap() {
-            return Err(overlap.to_string());
-        }
-        let failure = self.part.borrow().votes.failure();
+        let part = self.part.borrow();
+        let verdict = judge(WorkResult::Succeeded, None, part.findings());
         assert!(
-            failure.is_some() || !self.is_victim.get(),
+            verdict.cause.is_some() || !self.is_victim.get(),
             "the victim of a deadlock has voted to commit"
         );
-        failure.map_or(Ok(()), |failed| Err(failed.cause.to_string()))
+        match verdict.cause {
+            None => Ok(()),
+            Some(Cause::Overlap(description)) => Err(description),
+            Some(_) => Err(part
+                .votes
+                .failure()
+                .expect("the votes have the cause")
+                .cause
+                .to_string()),
+        }
     }
 
     // ---- server side ----

@@ -5,7 +5,7 @@
 use super::branch::SimBranchGuard;
 use super::process::SimServiceProcess;
 use super::process_state::{CallResponse, ProcessState};
-use super::scope::{CallRetryPolicy, SimScope, WorkResult};
+use super::scope::{CallAttempt, CallRetryPolicy, SimScope};
 use super::steps::run_some_steps;
 use super::{ServiceDisks, ServiceMessage, SimService, tasks};
 use crate::actors::ActorId;
@@ -687,7 +687,7 @@ async fn transact(state: &Rc<ProcessState>, setup: &super::ServiceSetup) {
     }
 }
 
-async fn do_parts(scope: &Rc<SimScope>, plan: &TransferPlan) -> Vec<WorkResult> {
+async fn do_parts(scope: &Rc<SimScope>, plan: &TransferPlan) -> Vec<CallAttempt> {
     if plan.is_parallel {
         // A database has one guard at a time, so the initiator's own parts take turns.
         let own_turn = &Mutex::new(());
@@ -719,7 +719,7 @@ fn skips_waiting(gtid: Gtid) -> bool {
 /// Starts a part and continues after a short delay, whether or not the part has finished. The application
 /// assumes that it is done and expects its work in the commit; the library must not make that assumption
 /// (T4).
-async fn do_part_without_waiting(scope: &Rc<SimScope>, part: &TransferPart) -> WorkResult {
+async fn do_part_without_waiting(scope: &Rc<SimScope>, part: &TransferPart) -> CallAttempt {
     let wait_us = 500 * (1 + u64::from(scope.gtid.to_bytes()[14]));
     let (done, wait) = (do_part(scope, part), scope.state.clock.sleep(wait_us));
     match select(pin!(done), pin!(wait)).await {
@@ -731,7 +731,7 @@ async fn do_part_without_waiting(scope: &Rc<SimScope>, part: &TransferPart) -> W
     }
 }
 
-async fn do_part(scope: &Rc<SimScope>, part: &TransferPart) -> WorkResult {
+async fn do_part(scope: &Rc<SimScope>, part: &TransferPart) -> CallAttempt {
     match part.to {
         None => (None, do_work(scope, &part.work).await),
         Some(to) => scope.call(to, &part.work, draw_retry_policy(&scope.state)).await,

@@ -202,12 +202,6 @@ class OutcomeTest {
         assertOutcome(Outcome.COMMITTED, 1);
     }
 
-    @Test
-    void rejectionByAnOlderAgentIsReported() {
-        proxy.onReplyTo("hello", reply -> List.of(asError(reply.removeAll(), "failed")));
-        assertThatThrownBy(synod::ping).hasMessage("from the proxy");
-    }
-
     /** Runs a transaction on a new thread. The agent's reply to its commit waits for {@link #mayReply}. */
     private Thread runUntilCommitted(Runnable transaction) throws Exception {
         proxy.onReplyTo("end", reply -> {

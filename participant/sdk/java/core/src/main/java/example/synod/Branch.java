@@ -87,7 +87,7 @@ final class Branch {
     private Connection acquire() throws SQLException {
         PoolWait wait = new PoolWait(scope, pool);
         try {
-            if (!mayUseLastConnection()) slot = wait.acquireSlot();
+            slot = wait.acquireSlot();
         } catch (AbortedException error) {
             scope.failToGetSlot(error);
             throw error;
@@ -105,16 +105,6 @@ final class Branch {
             scope.failToEnlist(error, timeoutMs);
             throw error;
         }
-    }
-
-    /**
-     * The last connection is reserved for work outside a suspended scope, which keeps its slot until that work ends.
-     */
-    private boolean mayUseLastConnection() {
-        ThreadState thread = ThreadState.get();
-        if (thread.suspended.contains(scope)) return false;
-        if (scope.kind() == Scope.Kind.BARRIER) return !thread.suspended.isEmpty();
-        return thread.suspendedHolders(pool).findAny().isPresent();
     }
 
     /** Returns the connection, after running the {@code begin} script on it if that has not happened yet. */

@@ -47,7 +47,7 @@ abstract class Channel {
 
     Reply request(Request request, long waitMs) {
         Reply reply = exchange(request, waitMs);
-        if (reply.get("error").asString().equals("in_doubt")) {
+        if (ErrorKind.of(reply) == ErrorKind.IN_DOUBT) {
             throw new InDoubtException(
                     (String) request.fields.get("gtid"), reply.get("message").asString());
         }
@@ -67,7 +67,7 @@ abstract class Channel {
         String message = reply.get("message").asString();
         String reason = reply.get("reason").asString(null);
         if (OverlapException.REASON.equals(reason)) return new OverlapException(message, cause);
-        if (reply.get("error").asString().equals("retry")) return new RetryableException(message, reason, cause);
+        if (ErrorKind.of(reply) == ErrorKind.RETRY) return new RetryableException(message, reason, cause);
         return new AbortedException(message, reply.get("status").asInt(), reason, cause);
     }
 
@@ -105,6 +105,8 @@ abstract class Channel {
         String ownMessage = code == null ? null : seen.ownMessageOf(error);
         if (ownMessage != null) described.put("own_message", summaryOf(ownMessage));
         described.put("permanent", permanent);
+        described.put("misuse", causesOf(error).anyMatch(UsageException.class::isInstance));
+        described.put("in_doubt", causesOf(error).anyMatch(SynodException::suggestsCommit));
         if (error instanceof HungHandlers.StillRunningException) described.put("timed_out", true);
         described.put("code", code);
         described.putAll(names);
@@ -123,9 +125,12 @@ abstract class Channel {
 
     /** Returns whether a request has failed because no connection could be opened. */
     static boolean isUnsent(Throwable error) {
-        return Stream.iterate(error, Objects::nonNull, Throwable::getCause)
-                .limit(MAX_CAUSES)
-                .anyMatch(ConnectException.class::isInstance);
+        return causesOf(error).anyMatch(ConnectException.class::isInstance);
+    }
+
+    /** Returns an exception, followed by its causes. */
+    static Stream<Throwable> causesOf(Throwable error) {
+        return Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(MAX_CAUSES);
     }
 
     static boolean isConnectionError(SQLException error) {

@@ -42,14 +42,14 @@ final class DatabaseErrors {
 
     /** Returns the application's words around a database's error, up to their first quote of it. Null if it has none. */
     String ownMessageOf(Throwable error) {
-        Throwable own = chainOf(error)
+        Throwable own = Channel.causesOf(error)
                 .takeWhile(cause -> !(cause instanceof SQLException))
                 .filter(cause -> !isOfLibrary(cause) && !(cause instanceof SynodException))
                 .findFirst()
                 .orElse(null);
         if (own == null) return null;
         Stream<Throwable> sources = Stream.concat(
-                chainOf(own).filter(DatabaseErrors::isOfLibrary),
+                Channel.causesOf(own).filter(DatabaseErrors::isOfLibrary),
                 failed.stream().map(FailedStatement::error));
         Stream<String> statements = failed.stream().map(FailedStatement::sql).filter(Objects::nonNull);
         String text = own.toString();
@@ -78,7 +78,7 @@ final class DatabaseErrors {
     /** Returns an exception's message, unless that quotes a database's error among its causes. */
     static String messageOf(Throwable error) {
         String message = error instanceof SynodException ? error.getMessage() : error.toString();
-        return chainOf(error)
+        return Channel.causesOf(error)
                 .skip(1)
                 .filter(cause -> cause instanceof SQLException sql && codeOf(sql) != null)
                 .filter(cause -> message.contains(firstLineOf(String.valueOf(cause.getMessage()))))
@@ -107,10 +107,6 @@ final class DatabaseErrors {
                 .filter(Objects::nonNull)
                 .map(text -> firstLineOf(text.toString().strip()))
                 .filter(line -> !line.isEmpty());
-    }
-
-    private static Stream<Throwable> chainOf(Throwable error) {
-        return Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(Channel.MAX_CAUSES);
     }
 
     private static Object get(Object target, String getter) {

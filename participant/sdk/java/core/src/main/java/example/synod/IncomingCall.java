@@ -47,7 +47,8 @@ public final class IncomingCall {
      * Prepares the work and votes to commit if the status is 2xx and there is no error. Otherwise rolls it back.
      * A request without a transaction commits or aborts its own instead of voting, and also commits with 3xx.
      *
-     * <p>A 2xx response with an error, or after {@link Transaction#setRollbackOnly}, is a refusal, and is not replaced.
+     * <p>A 2xx response with an error, or after {@link Transaction#setRollbackOnly}, is a refusal. Only an overlap or
+     * a deadlock replaces it.
      *
      * @param status the HTTP status of the held response, or {@link #NO_RESPONSE}
      * @param error the handler's exception, even if the framework has turned it into a response, or null
@@ -89,9 +90,10 @@ public final class IncomingCall {
                 scope.reportFailedHook(own);
                 return Optional.empty();
             }
+            if (scope.ending.overridesResponse()) return Optional.of(own);
             if (isRefusal && canSendRefusal()) return Optional.empty();
             if (isRepeatedByProxies) return scope.ranStep ? Optional.of(own) : Optional.empty();
-            boolean isDeliberateRejection = status >= 300 && status < 500;
+            boolean isDeliberateRejection = !claimsSuccess && status != NO_RESPONSE && status != 500;
             return isDeliberateRejection ? Optional.empty() : Optional.of(own);
         } catch (Throwable other) {
             if (isRefusal && canSendRefusal()) return Optional.empty();
@@ -106,7 +108,7 @@ public final class IncomingCall {
 
     /** Returns the value of {@link Transaction#VOTES_HEADER} for the response, also after an error, or null. */
     public String votes() {
-        return Channel.headers(scope.ending).get(Transaction.VOTES_HEADER);
+        return Channel.headers(scope.ending.reply()).get(Transaction.VOTES_HEADER);
     }
 
     /** A caller would take a 2xx response without votes for that of a service which has committed on its own. */

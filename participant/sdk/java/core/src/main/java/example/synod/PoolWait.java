@@ -28,7 +28,7 @@ final class PoolWait {
 
     Slot acquireSlot() {
         boolean isInitiator = scope.kind() == Scope.Kind.INITIATOR;
-        Slot slot = pool.slots.enqueue(scope.gtid, isInitiator, scope.beganAtMs, maxWaitMs);
+        Slot slot = pool.slots.enqueue(scope.gtid, isInitiator, depth(), scope.beganAtMs, maxWaitMs);
         if (slot == null) {
             String message = pool + " is overloaded, so the transaction was rejected instead of queued; "
                     + "retry later, reduce the load, or enlarge the pool";
@@ -48,6 +48,14 @@ final class PoolWait {
         long timeoutMs = Math.max(scope.lockTimeoutMs - Timers.elapsedMs(beganAtNs), MIN_CHECKOUT_TIMEOUT_MS);
         long untilDeadlineMs = Math.max(scope.remainingMs(), 0) + 1;
         return pool.adapter.borrow(Duration.ofMillis(Math.min(timeoutMs, untilDeadlineMs)));
+    }
+
+    /** Returns the number of the pool's holders that wait for this scope on its thread. */
+    private int depth() {
+        ThreadState thread = ThreadState.get();
+        // A suspended scope can borrow a connection late, for a pool that it has pinned.
+        if (thread.suspended.contains(scope)) return 0;
+        return (int) thread.suspendedHolders(pool).count();
     }
 
     private void await(Slot slot) {

@@ -55,7 +55,7 @@ public final class RegisteredPool implements DataSource, Closeable {
         if (!isMock && (original instanceof RegisteredPool || !ORIGINALS.add(original))) {
             throw new UsageException(this + " is registered already; register it once, and share the result");
         }
-        this.slots = new SlotQueue(Math.max(limit - 1, 1), System::nanoTime);
+        this.slots = new SlotQueue(Math.max(limit, 2), System::nanoTime);
     }
 
     /** Returns the registered pool that this data source is or wraps. */

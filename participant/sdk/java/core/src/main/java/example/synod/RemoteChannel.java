@@ -62,10 +62,8 @@ final class RemoteChannel extends Channel {
         String line = readLine();
         isPolling = false;
         Reply reply = new Reply(JSON.decode(line, Object.class));
-        // An agent of protocol version 1 does not number the reply with which it rejects this SDK.
-        boolean isRejectedHello = request.fields.get("op").equals("hello") && reply.has("error");
         long replySeq = reply.get("seq").asLong();
-        if (replySeq != seq && !isRejectedHello) {
+        if (replySeq != seq) {
             throw new IOException("request " + seq + " got the reply to request " + replySeq);
         }
         for (Reply message : reply.get("messages").asList()) {

@@ -82,7 +82,7 @@ public final class Scope {
     /** Whether a step may have run. Until the reply to {@code end} says otherwise, each call counts as one. */
     volatile boolean ranStep;
     /** The agent's reply to {@code end}. */
-    Reply ending = Reply.ABSENT;
+    Ending ending = Ending.ABSENT;
 
     /** Null while the work runs. */
     volatile Outcome outcome;
@@ -320,7 +320,7 @@ public final class Scope {
     void skip(Reply reply) {
         hasEnded = true;
         outcome = Outcome.COMMITTED;
-        ending = reply;
+        ending = Ending.of(reply);
         synod.agent.release(channel);
         leave(null);
     }
@@ -410,7 +410,7 @@ public final class Scope {
 
     /** Returns whether the attempt has aborted, and the agent has not ruled out that another may succeed. */
     boolean canBeRetried() {
-        return outcome == Outcome.ABORTED && !ending.get("error").asString().equals("failed");
+        return outcome == Outcome.ABORTED && ending.error() != ErrorKind.FAILED;
     }
 
     boolean holdsConnection(RegisteredPool pool) {
@@ -541,13 +541,9 @@ public final class Scope {
 
     /** Keeps the outcome of another transaction, which the work has run, from looking like this one's. */
     private Throwable asAborted(Throwable error) {
-        if (kind != Kind.INITIATOR || !suggestsCommit(error)) return error;
+        if (kind != Kind.INITIATOR || !SynodException.suggestsCommit(error)) return error;
         String message = gtid + " aborted after an error of another transaction: " + error.getMessage();
         return new AbortedException(message, 500, null, error);
-    }
-
-    private static boolean suggestsCommit(Throwable error) {
-        return error instanceof InDoubtException || error instanceof AfterCommitException;
     }
 
     /**
@@ -578,7 +574,7 @@ public final class Scope {
     private void dispatchWaitingHooks() {
         boolean hasSucceeded = failure == null;
         if (holdsHookSlot && hasSucceeded) {
-            synod.hookRunner.runAfterOutcome(gtid, ending, waitingHooks);
+            synod.hookRunner.runAfterOutcome(gtid, ending.reply(), waitingHooks);
             return;
         }
         if (holdsHookSlot) synod.hookRunner.releaseSlot();
@@ -662,13 +658,12 @@ public final class Scope {
             return concludeWithoutReply(interruption);
         }
         if (!isJob) synod.agent.release(channel);
-        ranStep = ending.get("ran_step").asBoolean(ranStep);
-        String error = ending.get("error").asString();
-        if (error.equals("in_doubt") && gtid == null) {
+        ranStep = ending.reply().get("ran_step").asBoolean(ranStep);
+        if (ending.error() == ErrorKind.IN_DOUBT && gtid == null) {
             // A handler has committed, and the standby has not confirmed it. There is no gtid to resolve.
-            return new InDoubtException(null, ending.get("message").asString());
+            return new InDoubtException(null, ending.reply().get("message").asString());
         }
-        return failure == null ? concludeSuccess(error) : concludeFailure(error, hasExpired);
+        return failure == null ? concludeSuccess() : concludeFailure(hasExpired);
     }
 
     private Request endRequest() {
@@ -681,8 +676,9 @@ public final class Scope {
 
     private void sendEnd() {
         branches.values().forEach(Branch::release);
-        ending = channel.exchange(endRequest(), failure == null ? outcomeWaitMs() : 2 * Channel.TIMEOUT_MS);
-        isVisible = ending.get("visible").asBoolean(false);
+        Reply reply = channel.exchange(endRequest(), failure == null ? outcomeWaitMs() : 2 * Channel.TIMEOUT_MS);
+        ending = Ending.of(reply);
+        isVisible = reply.get("visible").asBoolean(false);
     }
 
     private long outcomeWaitMs() {
@@ -703,25 +699,26 @@ public final class Scope {
     }
 
     /** Interprets the reply after the work and its scripts have succeeded. */
-    private Throwable concludeSuccess(String error) {
-        if (error.isEmpty()) {
+    private Throwable concludeSuccess() {
+        if (ending.error() == ErrorKind.NONE) {
             outcome = kind == Kind.CALLEE ? Outcome.UNKNOWN : Outcome.COMMITTED;
             return null;
         }
-        if (error.equals("in_doubt") && kind == Kind.INITIATOR) return resolve();
+        if (ending.error() == ErrorKind.IN_DOUBT && kind == Kind.INITIATOR) return resolve();
         // The `end` script of a consumer or barrier has committed, regardless of the reply.
         outcome = recorder == null ? Outcome.ABORTED : Outcome.COMMITTED;
-        return Channel.failure(ending, null);
+        return Channel.failure(ending.reply(), null);
     }
 
     /** Interprets the reply after the work has rolled back. */
-    private Throwable concludeFailure(String error, boolean hasExpired) {
+    private Throwable concludeFailure(boolean hasExpired) {
         // A barrier succeeds despite the failure if a duplicate did the work.
-        if (error.isEmpty()) return kind == Kind.BARRIER ? null : failure;
+        if (ending.error() == ErrorKind.NONE) return kind == Kind.BARRIER ? null : failure;
         outcome = Outcome.ABORTED;
         // A retry would repeat another transaction, which the work may have committed.
-        if (error.equals("retry") && kind == Kind.INITIATOR && suggestsCommit(failure.getCause())) return failure;
-        if (error.equals("retry") || ending.has("reason")) return Channel.failure(ending, failure);
+        boolean mayRepeatOther = kind == Kind.INITIATOR && SynodException.suggestsCommit(failure.getCause());
+        if (ending.error() == ErrorKind.RETRY && mayRepeatOther) return failure;
+        if (ending.knowsCause()) return Channel.failure(ending.reply(), failure);
         return hasExpired ? expiry(failure) : failure;
     }
 

@@ -16,6 +16,10 @@ import java.util.function.LongSupplier;
 /**
  * Grants slots, each of which is the right to one of a pool's connections, to the oldest scope first. "Pools" in
  * {@code participant/sdk/protocol.md} specifies it.
+ *
+ * <p>The last connection is left for {@link Synod#outside}. A scope's depth is the number of holders in whose
+ * {@code outside} it has begun. Those may be waiting for it, so deeper scopes go first. One that is deeper than all
+ * holders also gets the last connection, because no other might be released.
  */
 final class SlotQueue {
     /** A pool that has waiters and grants no slot for this long is stalled, and may be part of a deadlock. */
@@ -36,13 +40,15 @@ final class SlotQueue {
     /** The same for a standing queue. */
     private static final int STANDING_WAIT_DIVISOR = 20;
 
-    private static final Comparator<Slot> OLDEST_FIRST =
-            Comparator.comparing((Slot slot) -> slot.age).thenComparingLong(slot -> slot.arrival);
+    private static final Comparator<Slot> ORDER = Comparator.comparingInt((Slot slot) -> -slot.depth)
+            .thenComparing(slot -> slot.age)
+            .thenComparingLong(slot -> slot.arrival);
 
     /** A scope's slot, or its request for one. */
     final class Slot {
         private final String gtid;
         private final boolean isInitiator;
+        private final int depth;
         /** Hexadecimal digits that sort the oldest scope first. */
         private final String age;
 
@@ -50,9 +56,10 @@ final class SlotQueue {
         private final Condition wakeup = lock.newCondition();
         private volatile boolean isGranted;
 
-        private Slot(String gtid, boolean isInitiator, long beganAtMs) {
+        private Slot(String gtid, boolean isInitiator, int depth, long beganAtMs) {
             this.gtid = gtid;
             this.isInitiator = isInitiator;
+            this.depth = depth;
             // A gtid is a UUIDv7, whose first 12 digits are the Unix time in milliseconds.
             this.age = gtid == null ? "%012x".formatted(beganAtMs) : gtid.replace("-", "");
         }
@@ -60,13 +67,20 @@ final class SlotQueue {
         boolean isGranted() {
             return isGranted;
         }
+
+        /** Returns whether a reservation skips it. */
+        private boolean yieldsToCallees() {
+            return isInitiator && depth == 0;
+        }
     }
 
+    /** One fewer than the pool has connections. */
     private final int slotCount;
+
     private final LongSupplier clockNs;
     private final ReentrantLock lock = new ReentrantLock();
     private final Set<Slot> holders = new HashSet<>();
-    /** Sorted, oldest first. */
+    /** Sorted by {@link #ORDER}. */
     private final List<Slot> waiters = new ArrayList<>();
     /** When the queue last became non-empty, followed by the time of each grant since then. */
     private final List<Long> progressNs = new ArrayList<>();
@@ -82,8 +96,8 @@ final class SlotQueue {
     /** See {@link #reserveForCallees}. */
     private long reservedUntilNs;
 
-    SlotQueue(int slotCount, LongSupplier clockNs) {
-        this.slotCount = slotCount;
+    SlotQueue(int maxConnections, LongSupplier clockNs) {
+        this.slotCount = maxConnections - 1;
         this.clockNs = clockNs;
         this.reservedUntilNs = clockNs.getAsLong();
     }
@@ -94,7 +108,7 @@ final class SlotQueue {
      * @param gtid null for a handler
      * @param beganAtMs the scope's start, as a Unix time
      */
-    Slot enqueue(String gtid, boolean isInitiator, long beganAtMs, long maxWaitMs) {
+    Slot enqueue(String gtid, boolean isInitiator, int depth, long beganAtMs, long maxWaitMs) {
         lock.lock();
         try {
             if (waiters.isEmpty()) {
@@ -102,8 +116,8 @@ final class SlotQueue {
                 progressNs.add(clockNs.getAsLong());
                 isFlooded = false;
             }
-            Slot slot = new Slot(gtid, isInitiator, beganAtMs);
-            int index = -Collections.binarySearch(waiters, slot, OLDEST_FIRST) - 1;
+            Slot slot = new Slot(gtid, isInitiator, depth, beganAtMs);
+            int index = -Collections.binarySearch(waiters, slot, ORDER) - 1;
             if (gtid != null && isOverloaded(countAhead(slot, waiters.subList(0, index)), maxWaitMs)) return null;
             waiters.add(index, slot);
             int grantCount = progressNs.size() - 1;
@@ -150,7 +164,7 @@ final class SlotQueue {
         lock.lock();
         try {
             holders.remove(slot);
-            int index = Collections.binarySearch(waiters, slot, OLDEST_FIRST);
+            int index = Collections.binarySearch(waiters, slot, ORDER);
             if (index >= 0) waiters.remove(index);
             grant();
         } finally {
@@ -187,8 +201,9 @@ final class SlotQueue {
     }
 
     private int countAhead(Slot slot, List<Slot> olderWaiters) {
-        if (slot.isInitiator || admitsInitiator()) return olderWaiters.size();
-        return (int) olderWaiters.stream().filter(older -> !older.isInitiator).count();
+        if (slot.yieldsToCallees() || admitsInitiator()) return olderWaiters.size();
+        return (int)
+                olderWaiters.stream().filter(older -> !older.yieldsToCallees()).count();
     }
 
     /** Expects the waiters ahead of a new one to take as long as the same number of recent grants did. */
@@ -223,12 +238,17 @@ final class SlotQueue {
 
     /** Returns the waiter that gets a slot now, or null. */
     private Slot nextWaiter() {
-        if (holders.size() >= slotCount) return null;
+        if (holders.size() > slotCount) return null;
         boolean admitsInitiator = admitsInitiator();
         for (Slot waiter : waiters) {
-            if (admitsInitiator || !waiter.isInitiator) return waiter;
+            if (!admitsInitiator && waiter.yieldsToCallees()) continue;
+            return holders.size() < slotCount || mayTakeLast(waiter) ? waiter : null;
         }
         return null;
+    }
+
+    private boolean mayTakeLast(Slot waiter) {
+        return holders.stream().allMatch(holder -> holder.depth < waiter.depth);
     }
 
     private boolean admitsInitiator() {

@@ -447,7 +447,7 @@ public final class Synod implements AutoCloseable {
                 return output;
             });
         }
-        return json.decode(scope.ending.get("output").asString(), outputType);
+        return json.decode(scope.ending.reply().get("output").asString(), outputType);
     }
 
     /** Returns whether a transaction that was in doubt has committed. If it is undecided, it aborts. Tries for 30 s. */

@@ -2,7 +2,6 @@ package example.synod;
 
 import java.lang.System.Logger.Level;
 import java.util.HexFormat;
-import java.util.Objects;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.stream.Stream;
 
@@ -49,22 +48,23 @@ public abstract class SynodException extends RuntimeException {
         within(error).filter(own -> isRepeatedByProxies(own.status)).forEach(own -> own.status = 500);
     }
 
+    /** Returns whether an error reports a transaction that has committed, or may have. */
+    static boolean suggestsCommit(Throwable error) {
+        return error instanceof InDoubtException || error instanceof AfterCommitException;
+    }
+
     static boolean isRepeatedByProxies(int status) {
         return status >= 502 && status <= 504;
     }
 
     /** Returns whether an exception may get its status from one of Synod's errors: a cause, or a suppressed one. */
     static boolean isWithin(Throwable error) {
-        return causes(error)
+        return Channel.causesOf(error)
                 .flatMap(cause -> Stream.concat(Stream.of(cause), Stream.of(cause.getSuppressed())))
                 .anyMatch(SynodException.class::isInstance);
     }
 
     private static Stream<SynodException> within(Throwable error) {
-        return causes(error).filter(SynodException.class::isInstance).map(SynodException.class::cast);
-    }
-
-    private static Stream<Throwable> causes(Throwable error) {
-        return Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(Channel.MAX_CAUSES);
+        return Channel.causesOf(error).filter(SynodException.class::isInstance).map(SynodException.class::cast);
     }
 }

@@ -2,129 +2,90 @@ package example.synod;
 
 import static org.assertj.core.api.Assertions.assertThat;
 
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.ObjectMapper;
 import example.synod.SlotQueue.Slot;
-import java.util.ArrayList;
+import java.io.File;
+import java.io.IOException;
+import java.util.HashMap;
+import java.util.HashSet;
 import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.TreeMap;
 import java.util.concurrent.TimeUnit;
-import java.util.stream.IntStream;
-import org.junit.jupiter.api.Test;
+import java.util.stream.Stream;
+import org.junit.jupiter.api.Named;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.MethodSource;
 
-/** The order of a pool's queue, and its estimate of a wait, on a simulated clock. */
+/** The scenarios that all languages share. {@code participant/sdk/vectors/README.md} describes them. */
 class SlotQueueTest {
-    private static final long MAX_WAIT_MS = 4_000;
-
+    private final Map<Integer, Slot> slots = new TreeMap<>();
+    private final Map<Integer, Integer> parents = new HashMap<>();
+    private final Set<Integer> released = new HashSet<>();
     private long nowMs;
-    private SlotQueue queue = new SlotQueue(1, () -> TimeUnit.MILLISECONDS.toNanos(nowMs));
+    private SlotQueue queue;
 
-    @Test
-    void slotsGoToTheOldestScopeFirst() {
-        Slot holder = transactionAt(9);
-        Slot third = transactionAt(5);
-        Slot second = handlerAt(4);
-        Slot first = transactionAt(3);
-        Slot fourth = transactionAt(5);
-        queue.release(transactionAt(1));
-        for (Slot next : List.of(first, second, third, fourth)) {
-            assertThat(next.isGranted()).isFalse();
-            queue.release(holder);
-            assertThat(next.isGranted()).isTrue();
-            holder = next;
+    static Stream<Named<JsonNode>> scenarios() throws IOException {
+        JsonNode scenarios = new ObjectMapper().readTree(new File("vectors/queue.json"));
+        return scenarios.valueStream().map(one -> Named.of(one.get("name").asText(), one));
+    }
+
+    @ParameterizedTest
+    @MethodSource("scenarios")
+    void followsTheSharedVectors(JsonNode scenario) {
+        queue = new SlotQueue(scenario.get("max_connections").asInt(), () -> TimeUnit.MILLISECONDS.toNanos(nowMs));
+        scenario.get("steps").forEach(this::check);
+    }
+
+    private void check(JsonNode step) {
+        nowMs = step.path("at_ms").asLong(nowMs);
+        int rejectedCount = 0;
+        for (int offset = 0; offset < step.path("count").asInt(1); offset++) {
+            if (step.has("reserve")) queue.reserveForCallees();
+            else if (step.has("release")) release(step.get("release").asInt() + offset);
+            else if (!request(step.get("request").asInt() + offset, step)) rejectedCount++;
+            nowMs += step.path("every_ms").asLong();
+        }
+        assertThat(rejectedCount).as("%s", step).isEqualTo(step.path("rejected").asInt());
+        if (step.has("holders")) assertThat(holders()).as("%s", step).isEqualTo(numbers(step.get("holders")));
+        if (step.has("reported")) {
+            List<Integer> ends = numbers(step.get("reported"));
+            assertThat(queue.youngestHolders())
+                    .startsWith(gtidAt(ends.getFirst()))
+                    .endsWith(gtidAt(ends.getLast()));
         }
     }
 
-    @Test
-    void onlyTransactionsThatWouldWaitTooLongAreRejected() {
-        List<Slot> earlier =
-                IntStream.of(2, 3, 4, 5).mapToObj(this::transactionAt).toList();
-        nowMs = 1_000;
-        assertAdmitted(transactionAt(9));
-        nowMs = 1_001;
-        assertThat(transactionAt(9)).isNull();
-        assertAdmitted(transactionAt(1));
-        assertAdmitted(handlerAt(9));
-        nowMs = 5_000;
-        queue.release(earlier.get(0));
-        nowMs = 5_200;
-        queue.release(earlier.get(1));
-        assertAdmitted(transactionAt(9));
-        nowMs = 5_201;
-        assertThat(transactionAt(9)).isNull();
+    private boolean request(int number, JsonNode step) {
+        String kind = step.path("kind").asText("initiator");
+        if (step.has("parent")) parents.put(number, step.get("parent").asInt());
+        String gtid = kind.equals("handler") ? null : gtidAt(number);
+        long limitMs = step.path("limit_ms").asLong(4_000);
+        Slot slot = queue.enqueue(gtid, kind.equals("initiator"), depthOf(number), number, limitMs);
+        if (slot != null) slots.put(number, slot);
+        return slot != null;
     }
 
-    @Test
-    void queueIsStandingFromIts200thScopeUntilItIsEmpty() {
-        for (int startMs : List.of(0, 2_000)) {
-            List<Slot> admitted = new ArrayList<>();
-            for (nowMs = startMs; nowMs < startMs + 960; nowMs += 4) {
-                Slot slot = transactionAt((int) nowMs);
-                if (slot != null) admitted.add(slot);
-            }
-            assertThat(admitted).filteredOn(slot -> !slot.isGranted()).hasSize(200);
-            admitted.forEach(queue::release);
-        }
+    private void release(int number) {
+        if (slots.containsKey(number)) queue.release(slots.get(number));
+        released.add(number);
     }
 
-    @Test
-    void burstThatIsDrainingDoesNotBecomeAStandingQueue() {
-        List<Slot> admitted = new ArrayList<>();
-        for (int count = 0; count < 150; count++) admitted.add(transactionAt(0));
-        for (nowMs = 10; nowMs < 1_000; nowMs += 10) {
-            queue.release(admitted.removeFirst());
-            queue.release(admitted.removeFirst());
-            admitted.add(transactionAt((int) nowMs));
-            assertThat(admitted.getLast()).isNotNull();
-        }
+    private int depthOf(int number) {
+        Integer parent = parents.get(number);
+        return parent == null ? 0 : depthOf(parent) + (holders().contains(parent) ? 1 : 0);
     }
 
-    @Test
-    void onlyTheYoungestTransactionsAreReportedAsHolders() {
-        queue = new SlotQueue(200, () -> 0);
-        for (int ms = 0; ms < 70; ms++) {
-            transactionAt(ms);
-            handlerAt(ms);
-        }
-        List<String> youngest =
-                IntStream.range(6, 70).mapToObj(SlotQueueTest::gtidAt).toList();
-        assertThat(queue.youngestHolders()).isEqualTo(youngest);
+    private List<Integer> holders() {
+        return slots.keySet().stream()
+                .filter(number -> slots.get(number).isGranted() && !released.contains(number))
+                .toList();
     }
 
-    @Test
-    void calleesPassOlderInitiatorsToTheReservedSlot() throws InterruptedException {
-        queue = new SlotQueue(2, () -> TimeUnit.MILLISECONDS.toNanos(nowMs));
-        queue.reserveForCallees();
-        assertThat(transactionAt(1).isGranted()).isTrue();
-        Slot second = transactionAt(2);
-        Slot callee = queue.enqueue(gtidAt(9), false, 0, MAX_WAIT_MS);
-        assertThat(callee.isGranted()).isTrue();
-        nowMs = 4_999;
-        queue.release(callee);
-        assertThat(second.isGranted()).isFalse();
-        nowMs = 5_000;
-        queue.awaitGrantOrStall(second, 0);
-        assertThat(second.isGranted()).isTrue();
-    }
-
-    @Test
-    void initiatorsThatACalleeWillPassDoNotGetItRejected() {
-        queue = new SlotQueue(2, () -> TimeUnit.MILLISECONDS.toNanos(nowMs));
-        queue.reserveForCallees();
-        for (int ms = 1; ms <= 3; ms++) transactionAt(ms);
-        nowMs = 2_000;
-        assertThat(transactionAt(8)).isNull();
-        assertThat(queue.enqueue(gtidAt(9), false, 0, MAX_WAIT_MS).isGranted()).isTrue();
-    }
-
-    private void assertAdmitted(Slot slot) {
-        assertThat(slot).isNotNull();
-        queue.release(slot);
-    }
-
-    private Slot transactionAt(int ms) {
-        return queue.enqueue(gtidAt(ms), true, 0, MAX_WAIT_MS);
-    }
-
-    private Slot handlerAt(int ms) {
-        return queue.enqueue(null, false, ms, MAX_WAIT_MS);
+    private static List<Integer> numbers(JsonNode list) {
+        return list.valueStream().map(JsonNode::asInt).toList();
     }
 
     private static String gtidAt(int ms) {

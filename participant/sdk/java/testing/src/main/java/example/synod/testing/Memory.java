@@ -28,8 +28,8 @@ final class Memory {
     final List<DueStep> dueSteps = new CopyOnWriteArrayList<>();
     final Map<String, BarrierRecord> barriers = new ConcurrentHashMap<>();
     final Queue<Fault> faults = new ConcurrentLinkedQueue<>();
-    /** The open transactions that no route has begun. While there is one, an optional route counts as its callee. */
-    final Set<String> callerGtids = ConcurrentHashMap.newKeySet();
+    /** The calls of open scopes that have no response yet. */
+    final Set<String> runningCalls = ConcurrentHashMap.newKeySet();
 
     final Set<String> committedGtids = ConcurrentHashMap.newKeySet();
     /** The transactions whose next {@code resolve} fails, so that the application sees them in doubt. */

@@ -56,7 +56,7 @@ final class MemorySession implements StandIn.Session {
     private final Memory memory;
     /** The latest is first, since savepoints end in that order. */
     private final Deque<LocalBranch> branches = new ArrayDeque<>();
-    /** For each call, why it prevents the commit. */
+    /** For each call and try, why it prevents the commit. */
     private final Map<String, Map<String, Object>> failures = new LinkedHashMap<>();
 
     private final Map<String, String> callTargets = new HashMap<>();
@@ -71,6 +71,8 @@ final class MemorySession implements StandIn.Session {
     private String gtid;
     /** A value of {@link System#nanoTime}. A handler has none. */
     private long deadlineNs;
+
+    private boolean isCallee;
     /** A failed call has no votes, which would show whether its callee has run a step. */
     private boolean mayHaveRunStep;
 
@@ -118,7 +120,7 @@ final class MemorySession implements StandIn.Session {
 
     @Override
     public synchronized void close() {
-        if (gtid != null) memory.callerGtids.remove(gtid);
+        memory.runningCalls.removeAll(callTargets.keySet());
         completeBranches(false);
     }
 
@@ -132,7 +134,8 @@ final class MemorySession implements StandIn.Session {
     private Map<String, Object> onBegin(Fields request) {
         opening = request;
         gtid = UUID.randomUUID().toString();
-        if (!isRoute()) memory.callerGtids.add(gtid);
+        // A call carries no header here, so a route that begins during a call is taken for its callee.
+        isCallee = request.is("op", "join") || (isRoute() && !memory.runningCalls.isEmpty());
         long deadlineMs = request.number("deadline_ms", DEFAULT_DEADLINE_MS);
         long timeoutMs = Math.min(deadlineMs, request.number("timeout_ms", Long.MAX_VALUE));
         deadlineNs = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(timeoutMs);
@@ -188,6 +191,7 @@ final class MemorySession implements StandIn.Session {
     private Map<String, Object> onCall(Fields request) {
         String call = UUID.randomUUID().toString();
         callTargets.put(call, request.text("target"));
+        memory.runningCalls.add(call);
         failures.put(call, failure("the call " + request.text("target") + " has not finished", 409));
         return Map.of("call", call);
     }
@@ -197,6 +201,7 @@ final class MemorySession implements StandIn.Session {
         long status = request.number("status", 0);
         boolean isRefusal = request.is("votes", ABORT_VOTE);
         failures.remove(call);
+        memory.runningCalls.remove(call);
         if (status / 100 == 2 && !isRefusal) return Map.of();
 
         Fields error = request.object("error");
@@ -219,16 +224,22 @@ final class MemorySession implements StandIn.Session {
         String id = UUID.randomUUID().toString();
         tries.put(id, request);
         mayHaveRunStep = true;
+        failures.put(id, failure("the try of " + request.text("step") + " has not finished", 409));
         return Map.of("id", id, "key", id + "-try");
     }
 
     private Map<String, Object> onTried(Fields request) {
-        tryOutputs.put(request.text("id"), request.text("output"));
+        String id = request.text("id");
+        tryOutputs.put(id, request.text("output"));
+        failures.remove(id);
+        Fields error = request.object("error");
+        if (error != null)
+            failures.put(id, failureFor(error, "the try of " + tries.get(id).text("step") + " failed", 409));
         return Map.of();
     }
 
     private Map<String, Object> onLock(Fields request) {
-        if (!isInitiator() || isReadOnly()) {
+        if (!mayCommit()) {
             return failure("only the initiator of a transaction that may write can take a lock", 500);
         }
         long token = fencingTokens.computeIfAbsent(request.text("name"), name -> memory.fencingToken.incrementAndGet());
@@ -245,7 +256,7 @@ final class MemorySession implements StandIn.Session {
         // The lost connection of a statement that has outlasted the deadline is no reason to retry.
         boolean hasExpired = gtid != null && System.nanoTime() - deadlineNs > 0;
         if (failure == null && error != null && hasExpired) failure = failure("the deadline has expired", 504);
-        if (failure == null && error != null) failure = failureFor(error, "the work failed", 500);
+        else if (error != null) failure = judge(error, failure);
         // Only a real agent knows whether a call has written.
         boolean isPartlyUndone =
                 undone != null && (undone.values.containsKey("steps") || undone.values.containsKey("databases"));
@@ -256,9 +267,8 @@ final class MemorySession implements StandIn.Session {
         }
         boolean commits = failure == null;
 
-        if (gtid != null) memory.callerGtids.remove(gtid);
-        boolean hasCaller = isRoute() && !memory.callerGtids.isEmpty();
-        Memory.Fault fault = commits && isInitiator() && !hasCaller ? memory.faults.poll() : null;
+        memory.runningCalls.removeAll(callTargets.keySet());
+        Memory.Fault fault = commits && mayCommit() ? memory.faults.poll() : null;
         if (fault != null) {
             commits = fault.commits();
             failure = failure("the test has made this commit fail", 503);
@@ -276,6 +286,7 @@ final class MemorySession implements StandIn.Session {
         Map<String, Object> reply = new HashMap<>();
         reply.putAll(failure == null ? Map.of("visible", true, "output", barrierOutput) : failure);
         reply.put("ran_step", mayHaveRunStep);
+        if (mayHaveRunStep) reply.replace("status", 503, 500);
         if (isRoute() && !commits) reply.put("headers", Map.of(Transaction.VOTES_HEADER, ABORT_VOTE));
         return reply;
     }
@@ -328,8 +339,9 @@ final class MemorySession implements StandIn.Session {
         return request.number("attempts", 0) < limit ? Map.of("delay_ms", 0) : Map.of();
     }
 
-    private boolean isInitiator() {
-        return opening.is("op", "begin");
+    /** Returns whether a real agent would commit a transaction for this scope. */
+    private boolean mayCommit() {
+        return gtid != null && !isCallee && !isReadOnly();
     }
 
     private boolean isRoute() {
@@ -342,6 +354,17 @@ final class MemorySession implements StandIn.Session {
 
     private static Map<String, Object> failure(String message, int status) {
         return new HashMap<>(Map.of("error", "failed", "message", message, "status", status));
+    }
+
+    /** Returns the reply to an {@code end} with an error. {@code failedPart} may be null. */
+    private static Map<String, Object> judge(Fields error, Map<String, Object> failedPart) {
+        if (error.is("misuse", true) || error.is("permanent", true) || error.is("in_doubt", true)) {
+            return failure("the work failed: " + error.text("message"), 500);
+        }
+        if (failedPart != null && failedPart.get("error").equals("retry")) return failedPart;
+        Map<String, Object> failure = failureFor(error, "the work failed", 500);
+        if (error.is("overloaded", true)) failure.put("reason", "overload");
+        return failure;
     }
 
     /** Classifies an error that the SDK has reported. */

@@ -1,0 +1,18 @@
+package example.synod;
+
+/** The field {@code error} of a reply. */
+enum ErrorKind {
+    NONE,
+    RETRY,
+    FAILED,
+    IN_DOUBT;
+
+    static ErrorKind of(Reply reply) {
+        return switch (reply.get("error").asString()) {
+            case "" -> NONE;
+            case "retry" -> RETRY;
+            case "in_doubt" -> IN_DOUBT;
+            default -> FAILED;
+        };
+    }
+}
