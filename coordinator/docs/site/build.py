@@ -1,6 +1,7 @@
 """Builds the pages that SUMMARY.md lists with mdBook. `.ci/site` runs this.
 
-mdBook needs all pages in one directory, so they are copied there, and their links are adjusted.
+mdBook needs all pages in one directory, so they are copied there, and their links are adjusted. The subsections
+between `<!-- tabs -->` and `<!-- /tabs -->` are marked for tabs.js, which shows one language at a time.
 """
 
 import os
@@ -21,6 +22,7 @@ SOURCE_URL = os.environ.get("SOURCE_URL")
 
 # The alternatives before the last one skip code, which may look like a link.
 LINK = re.compile(r"```.*?```|`[^`]*`|(?P<label>!?\[(?P<text>[^\[\]]*)\])\((?P<target>[^)\s]+)\)", re.DOTALL)
+HEADING = re.compile(r"(?P<level>#+) (?P<title>.+)")
 
 
 def main(output: Path) -> None:
@@ -68,7 +70,31 @@ def stage(page: Path, pages: set[Path], source: Path) -> None:
             return f"{link['label']}({SOURCE_URL}/{file.relative_to(ROOT)}{anchor})" if SOURCE_URL else link["text"]
         return f"{link['label']}({os.path.relpath(site_path(file), site_path(page).parent)}{anchor})"
 
-    destination(page).write_text(LINK.sub(adjust, page.read_text()))
+    destination(page).write_text(mark_tabs(LINK.sub(adjust, page.read_text())))
+
+
+def mark_tabs(page: str) -> str:
+    """Put each set of tabs into a `div`, and add the title of its section to the heading of each tab.
+
+    The longer headings give each tab an anchor that does not depend on its position, and tell search results apart.
+    """
+    lines = []
+    section = ""
+    is_in_code = is_in_tabs = False
+    for line in page.splitlines():
+        if line.startswith("```"):
+            is_in_code = not is_in_code
+        heading = None if is_in_code else HEADING.fullmatch(line)
+        if line == "<!-- tabs -->":
+            is_in_tabs, line = True, '<div class="tabs">'
+        elif line == "<!-- /tabs -->":
+            is_in_tabs, line = False, "</div>"
+        elif heading and is_in_tabs:
+            line = f"{heading['level']} {heading['title']}: {section}"
+        elif heading:
+            section = heading["title"]
+        lines.append(line)
+    return "\n".join(lines) + "\n"
 
 
 main(Path(sys.argv[1]).resolve())
