@@ -46,7 +46,7 @@ def main(directory):
     os.chdir(directory)
 
     names = ["service", "steps", "messages", "locks", "running"]
-    pages = "".join((ROOT / f"coordinator/docs/develop/python/{name}.md").read_text() for name in names)
+    pages = "".join((ROOT / f"coordinator/docs/develop/{name}.md").read_text() for name in names)
     blocks = re.findall(r"^```(\w+)\n(.*?)^```", pages, re.MULTILINE | re.DOTALL)
     Path("shop.py").write_text("".join(code for _, code in blocks if code.startswith("# shop.py\n")))
     [transcript] = [code for language, code in blocks if language == "console" and "uvicorn shop:app" in code]

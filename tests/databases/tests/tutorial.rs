@@ -1,5 +1,5 @@
-//! Follows the pages in `coordinator/docs/develop/rust`: builds their code in an empty crate, runs their SQL, starts their
-//! services and replays their transcripts. Only the addresses and the path to the library are replaced.
+//! Follows the pages and tabs for Rust in `coordinator/docs/develop`: builds their code in an empty crate, runs their SQL, starts
+//! their services and replays their transcripts. Only the addresses and the path to the library are replaced.
 
 use std::fs;
 use std::path::{Path, PathBuf};

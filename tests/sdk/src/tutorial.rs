@@ -13,17 +13,47 @@ use tokio::process::Command;
 use crate::dev::{DevCluster, with_database};
 use crate::sql::Sql;
 
-/// Returns all pages about a language, in the order of the site's contents.
+/// Returns what the reader of a language sees, in the order of the site's contents: that language's own pages, and the pages
+/// with tabs, without the tabs of the other languages.
 pub fn guide(language: &str) -> String {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../coordinator/docs");
     let read = |path: &str| std::fs::read_to_string(docs.join(path)).expect(path);
     let (summary, directory) = (read("SUMMARY.md"), format!("develop/{language}/"));
+    assert!(
+        summary.contains(&directory),
+        "SUMMARY.md has no page in {directory}"
+    );
     let targets = summary
         .lines()
         .filter_map(|line| line.split_once("](")?.1.strip_suffix(')'));
-    let pages = Vec::from_iter(targets.filter(|path| path.starts_with(&directory)).map(read));
-    assert!(!pages.is_empty(), "SUMMARY.md has no page in {directory}");
+    let mut pages = Vec::new();
+    for path in targets.filter(|path| path.starts_with("develop/")) {
+        let page = read(path);
+        if path.starts_with(&directory) || page.contains("\n<!-- tabs -->\n") {
+            pages.push(select_tabs(&page, language));
+        }
+    }
     pages.join("\n")
+}
+
+/// Removes the tabs of the other languages. A tab is a subsection between `<!-- tabs -->` and `<!-- /tabs -->`, whose heading
+/// names its language.
+fn select_tabs(page: &str, language: &str) -> String {
+    let mut selected = String::new();
+    let (mut is_in_code, mut is_in_tabs, mut is_shown) = (false, false, true);
+    for line in page.lines() {
+        is_in_code ^= line.starts_with("```");
+        if line == "<!-- tabs -->" {
+            is_in_tabs = true;
+        } else if line == "<!-- /tabs -->" {
+            (is_in_tabs, is_shown) = (false, true);
+        } else if is_in_tabs && !is_in_code && line.starts_with('#') {
+            is_shown = line.trim_start_matches(['#', ' ']).eq_ignore_ascii_case(language);
+        } else if is_shown {
+            selected.extend([line, "\n"]);
+        }
+    }
+    selected
 }
 
 /// Returns the language and the contents of each code block.

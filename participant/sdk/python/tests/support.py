@@ -34,7 +34,7 @@ FAILING = "SELECT * FROM no_such_table"
 
 WITHHOLD = object()
 
-PAGES = Path(__file__).parents[4] / "coordinator/docs/develop/python"
+PAGES = Path(__file__).parents[4] / "coordinator/docs/develop"
 
 
 class Base(DeclarativeBase):

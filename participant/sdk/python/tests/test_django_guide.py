@@ -30,7 +30,7 @@ def create_project(directory, database_url):
     append("mysite/settings.py", f"DATABASES['default'] = {django_database(database_url) | {'ATOMIC_REQUESTS': True}}")
     if DJANGO_DRIVER == "pymysql":
         append("mysite/__init__.py", "import pymysql; pymysql.install_as_MySQLdb()")
-    page = (PAGES / "django.md").read_text()
+    page = (PAGES / "python/django.md").read_text()
     for name, code in re.findall(r"```python\n# ((?:mysite|stock)/\S+)\n(.*?)```", page, re.DOTALL):
         append(name, code)
     append("stock/__init__.py", "")
