@@ -231,7 +231,7 @@ func (c *Client) connect(ctx context.Context) (*channel, error) {
 		problems = append(problems, err.(*Error).Message)
 	}
 	return nil, retryable(strings.Join(problems, "; ") + "; check SYNOD_AGENT" +
-		"; see https://synod.example/blob/main/coordinator/docs/develop/go/running.md#connecting-to-the-agent")
+		"; see https://synod.example/blob/main/coordinator/docs/develop/running.md#connecting-to-the-agent")
 }
 
 func (c *Client) dial(ctx context.Context, address agentAddress) (*channel, error) {

@@ -5,7 +5,7 @@
 //! *cancel*. A saga step has no confirm: its try does the work, and its cancel is the compensation.
 //!
 //! Implement [`Step`], register it with [`Steps::builder`], and call [`Steps::run`] in a transaction. In the repository,
-//! `coordinator/docs/develop/rust/steps.md` has an example.
+//! `coordinator/docs/develop/steps.md` has an example.
 //!
 //! # Guarantees
 //! - **Exactly one of confirm and cancel** follows a try, at least once, whatever crashes. It is the confirm if and only

@@ -288,7 +288,7 @@ export class Agent {
     }
     throw new AgentLostError(
       `cannot reach the agent; check SYNOD_AGENT (${problems.join('; ')}); see ` +
-        'https://synod.example/blob/main/coordinator/docs/develop/typescript/running.md#reaching-the-agent',
+        'https://synod.example/blob/main/coordinator/docs/develop/running.md#connecting-to-the-agent',
     );
   }
 

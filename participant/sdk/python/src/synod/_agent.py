@@ -212,7 +212,7 @@ class Agent:
                 return channel
         raise AgentLostError(
             f"cannot reach the agent; check SYNOD_AGENT ({'; '.join(problems)}); see "
-            "https://synod.example/blob/main/coordinator/docs/develop/python/running.md#reaching-the-agent"
+            "https://synod.example/blob/main/coordinator/docs/develop/running.md#connecting-to-the-agent"
         )
 
     def _with_tls(self, endpoint: Endpoint) -> Endpoint:

@@ -142,7 +142,7 @@ final class Agent {
         }
         throw new RetryableException(
                 "cannot reach the agent; check its address " + problems
-                        + "; see https://synod.example/blob/main/coordinator/docs/develop/java/running.md#connecting-to-the-agent",
+                        + "; see https://synod.example/blob/main/coordinator/docs/develop/running.md#connecting-to-the-agent",
                 null);
     }
 
