@@ -31,7 +31,7 @@ impl AuditInfo {
 }
 
 /// Suffix that marks a truncated string.
-const TRUNCATION_SUFFIX: &str = "… [cut]";
+pub(crate) const TRUNCATION_SUFFIX: &str = "… [cut]";
 
 /// Truncates a string to [`MAX_TEXT_BYTES`] bytes; see [`truncate_to`].
 #[must_use]

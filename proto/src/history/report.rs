@@ -4,7 +4,7 @@ use super::timeline::{MAX_TIMELINE_BYTES, SpanKind, Timeline, TimelineSpan};
 use crate::codec;
 use crate::ids::{Gtid, ResourceId};
 use crate::limits::MAX_TEXT_BYTES;
-use crate::text::{truncate_text, truncate_to};
+use crate::text::{TRUNCATION_SUFFIX, truncate_text, truncate_to};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -56,6 +56,12 @@ impl Label {
     #[must_use]
     pub fn value(&self) -> &str {
         &self.value
+    }
+
+    /// Returns whether the value was truncated. Different values may then have become the same label.
+    #[must_use]
+    pub fn is_truncated(&self) -> bool {
+        self.value.ends_with(TRUNCATION_SUFFIX)
     }
 }
 
