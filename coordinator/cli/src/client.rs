@@ -109,7 +109,7 @@ impl Endpoints {
     }
 
     /// Returns the flags that another command needs to reach the same coordinator, each preceded by a space.
-    pub(super) fn flags(&self) -> String {
+    fn flags(&self) -> String {
         let list = self.list.join(",");
         match list == DEFAULT_ENDPOINTS {
             true => self.tls.flags(),

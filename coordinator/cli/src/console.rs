@@ -1,7 +1,7 @@
 //! `synod console`: serves the web console with the operator's credentials.
 
 use crate::client::{self, Endpoints};
-use crate::database_admin::{LocationArgs, Store};
+use crate::database_admin::{LocationArgs, Store, read_location};
 use crate::exit::{CliError, ExitKind};
 use crate::output::announce;
 use crate::signals::shut_down_on_signal;
@@ -15,7 +15,6 @@ use synod_console::{
     ConnectionFlags, Console, ConsoleListener, DEFAULT_PORT, HistoryLimits, HistoryStore, OutboxSource,
     ReverseProxy,
 };
-use synod_proto::secrets;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
@@ -107,13 +106,15 @@ pub(super) fn run(args: &ConsoleArgs) -> Result<ExitKind, CliError> {
     };
     client::block_on(async {
         let history = args.data.as_deref().map(|data| HistoryStore::open(data, limits));
+        let endpoints = args.endpoints.addresses()?;
         let console = Console {
-            endpoints: args.endpoints.addresses()?,
+            flags: ConnectionFlags::server(
+                "--endpoints",
+                &endpoints.join(","),
+                args.endpoints.tls.is_enabled(),
+            ),
+            endpoints,
             connector: args.endpoints.tls.connector()?,
-            flags: ConnectionFlags {
-                text: args.endpoints.flags(),
-                is_authenticated: args.endpoints.tls.is_enabled(),
-            },
             outboxes: args.sources.open(&args.endpoints)?,
             history: history
                 .transpose()
@@ -171,24 +172,20 @@ pub(super) fn database(
     role: Option<&str>,
     allows_data_loss: bool,
 ) -> Result<OutboxSource, CliError> {
-    let usage = |text: String| CliError::new(ExitKind::Usage, text);
-    let url = secrets::read_url(argument).map_err(usage)?;
+    let url = read_location(argument)?;
     // An open redb file would keep its service from starting.
     let Some((scheme, rest)) = url.split_once("://") else {
         let text = "--database takes a `postgres://` or `mysql://` URL; for redb, use --service";
-        return Err(usage(text.to_owned()));
+        return Err(CliError::new(ExitKind::Usage, text));
     };
     // `read_url` has checked that a password can only precede the last `@` or be a parameter.
     let location = rest.split(['?', '#']).next().unwrap_or_default();
     let name = location.rsplit('@').next().unwrap_or_default().to_owned();
-    // Commands name a file that holds the URL, but never the URL itself.
-    let mut flags = ConnectionFlags::default();
-    let shown = if argument.starts_with('@') {
-        argument
-    } else {
-        "URL"
+    let shown = portable_file(argument, &url).map_or_else(|| "URL".to_owned(), |path| format!("@{path}"));
+    let mut flags = ConnectionFlags {
+        text: format!(" --database {}", shell_word(&shown)),
+        is_authenticated: false,
     };
-    flags.text = format!(" --database {}", shell_word(shown));
     let schema = schema.filter(|_| scheme.starts_with("postgres"));
     flags
         .text
@@ -214,16 +211,29 @@ pub(super) fn database(
     }))
 }
 
+/// Returns the absolute path of the file that holds a URL, if a command in another shell can use it. Pages never show the
+/// URL itself.
+fn portable_file(argument: &str, url: &str) -> Option<String> {
+    let path = std::path::absolute(argument.strip_prefix('@')?).ok()?;
+    let is_stream = !path.is_file()
+        || ["/dev/stdin", "/dev/fd", "/proc"]
+            .iter()
+            .any(|own| path.starts_with(own));
+    let mut parameters = url.split(['?', '&']).filter_map(|pair| pair.split_once('='));
+    let has_relative_certificate = parameters.any(|(name, value)| {
+        name.starts_with("ssl") && !name.ends_with("mode") && !value.starts_with(['/', '%'])
+    });
+    let is_portable = !is_stream && !has_relative_certificate;
+    path.to_str().filter(|_| is_portable).map(str::to_owned)
+}
+
 fn service(address: &str, endpoints: &Endpoints) -> Result<OutboxSource, CliError> {
     let connector = endpoints.tls.connector()?;
     let address = client::parse_address(&connector, "--service", address)?;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| CliError::new(ExitKind::Usage, format!("`{address}` is not HOST:PORT: {error}")))?
         .http2_keep_alive_interval(client::REPLICA_TIMEOUT);
-    let flags = ConnectionFlags {
-        text: format!(" --service {}{}", shell_word(&address), endpoints.tls.flags()),
-        is_authenticated: endpoints.tls.is_enabled(),
-    };
+    let flags = ConnectionFlags::server("--service", &address, endpoints.tls.is_enabled());
     Ok(OutboxSource::service(
         address,
         flags,

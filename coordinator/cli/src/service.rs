@@ -5,6 +5,9 @@ use synod_proto::limits::MAX_TEXT_BYTES;
 
 pub(super) use synod_console::text::{hex, uuid};
 
+/// The words that stand for an author or a reason in the commands that Synod and its documentation suggest.
+const PLACEHOLDERS: [&str; 4] = ["WHO", "WHY", "NAME", "TEXT"];
+
 /// The author and reason of an operator action.
 #[derive(Debug, clap::Args)]
 pub(super) struct AuditInfoArgs {
@@ -33,6 +36,11 @@ impl AuditInfoArgs {
 
 /// Checks an author or a reason here, because the server's error would name a protocol field.
 pub(super) fn audit_text(text: &str) -> Result<String, String> {
+    if PLACEHOLDERS.contains(&text) {
+        return Err(format!(
+            "replace the placeholder {text}; the audit log records who acted and why"
+        ));
+    }
     match text.trim().is_empty() || text.len() > MAX_TEXT_BYTES {
         true => Err(format!(
             "the audit log requires a text of 1 to {MAX_TEXT_BYTES} bytes"

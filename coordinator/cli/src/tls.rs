@@ -32,6 +32,13 @@ impl TlsArgs {
     /// Returns the locations of the files, or `None` without TLS.
     pub(crate) fn files(&self) -> Result<Option<TlsFiles>, CliError> {
         let [dir, cert, key, ca] = self.paths().map(Clone::clone);
+        if dir
+            .as_ref()
+            .is_some_and(|dir| dir.as_os_str() == "DIR" && !dir.exists())
+        {
+            let text = "replace the placeholder DIR with the directory of your certificate";
+            return Err(CliError::new(ExitKind::Usage, text));
+        }
         TlsFiles::from_options(dir, cert, key, ca)
             .map_err(|error| CliError::new(ExitKind::Usage, error.to_string()))
     }

@@ -1,8 +1,20 @@
 //! The `synod` commands that pages offer for copying.
+//!
+//! A command is pasted into another shell than the console's, so it depends on no working directory and no variable. A value
+//! that only the operator knows is a placeholder, which the page explains and the `synod` binary rejects.
 
 use maud::{Html, html};
 
 use crate::text::shell_word;
+
+/// Each placeholder with the word that precedes it, and the value that it stands for.
+const PLACEHOLDERS: [(&str, &str, &str); 5] = [
+    ("--reason", "WHY", "your reason"),
+    ("--author", "WHO", "your name"),
+    ("--database", "URL", "the database's URL"),
+    ("recover", "URL", "the database's URL"),
+    ("--tls-dir", "DIR", "the directory of your operator certificate"),
+];
 
 /// The flags with which a `synod` command reaches a coordinator, a service or a database.
 #[derive(Clone, Debug, Default)]
@@ -14,12 +26,14 @@ pub struct ConnectionFlags {
 }
 
 impl ConnectionFlags {
-    /// Returns the flags for a coordinator without TLS.
+    /// Returns the flags for a server at `address`, which `flag` names. They never have the console's own certificate: its
+    /// role may be read-only, and the audit log would name the console instead of the operator.
     #[must_use]
-    pub fn plaintext(endpoints: &[String]) -> Self {
+    pub fn server(flag: &str, address: &str, uses_tls: bool) -> Self {
+        let certificate = if uses_tls { " --tls-dir DIR" } else { "" };
         Self {
-            text: format!(" --endpoints {}", shell_word(&endpoints.join(","))),
-            is_authenticated: false,
+            text: format!(" {flag} {}{certificate}", shell_word(address)),
+            is_authenticated: uses_tls,
         }
     }
 
@@ -48,16 +62,39 @@ impl ConnectionFlags {
     }
 }
 
-/// Renders a command with a button that copies it.
+/// Renders a command with a button that copies it, and asks for the values of its placeholders.
 pub(crate) fn command(line: &str) -> Html {
+    let words = Vec::from_iter(line.split(' '));
+    let meaning_at = |index: usize| {
+        let is_here = |(before, name, _): &&(&str, &str, &str)| words[..=index].ends_with(&[before, name]);
+        PLACEHOLDERS.iter().find(is_here).map(|(.., meaning)| *meaning)
+    };
+    let missing =
+        Vec::from_iter((0..words.len()).filter_map(|index| Some((words[index], meaning_at(index)?))));
     html! {
         div.command {
-            // A browser would break a line after a flag's hyphens.
-            code { @for (index, word) in line.split(' ').enumerate() {
+            code { @for (index, word) in words.iter().enumerate() {
                 @if index > 0 { " " }
-                @if word.starts_with("--") { span.flag { (word) } } @else { (word) }
+                @if meaning_at(index).is_some() {
+                    var { (word) }
+                } @else if word.starts_with("--") {
+                    // A browser would break a line after a flag's hyphens.
+                    span.flag { (word) }
+                } @else {
+                    (word)
+                }
             } }
             button type="button" aria-live="polite" { "Copy" }
+        }
+        @if !missing.is_empty() {
+            p.footnote {
+                "Before you run it, replace "
+                @for (index, (name, meaning)) in missing.iter().enumerate() {
+                    @if index > 0 { ", " }
+                    var { (name) } " with " (meaning)
+                }
+                "."
+            }
         }
     }
 }

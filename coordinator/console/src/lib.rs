@@ -66,7 +66,7 @@ impl Console {
     #[must_use]
     pub fn plaintext(endpoints: Vec<String>, outboxes: Vec<OutboxSource>) -> Self {
         Self {
-            flags: ConnectionFlags::plaintext(&endpoints),
+            flags: ConnectionFlags::server("--endpoints", &endpoints.join(","), false),
             endpoints,
             connector: Connector::tcp(),
             outboxes,

@@ -100,7 +100,7 @@ impl LocationArgs {
 
     pub(super) fn parse(&self) -> Result<Location, CliError> {
         let usage = |text: &str| CliError::new(ExitKind::Usage, text);
-        let database = secrets::read_url(&self.database).map_err(|text| usage(&text))?;
+        let database = read_location(&self.database)?;
         let url = database.split_once("://");
         // The store reads the file again for each login, but a pipe can be read only once.
         let setting = match self.database.strip_prefix('@') {
@@ -158,4 +158,15 @@ impl Location {
             file @ Self::Redb(_) => file.open().await?,
         })
     }
+}
+
+/// Returns the URL or the path that an argument stands for. Rejects the placeholders of the commands that Synod suggests.
+pub(crate) fn read_location(argument: &str) -> Result<String, CliError> {
+    let location = match argument {
+        "URL" | "DATABASE" if !Path::new(argument).is_file() => Err(format!(
+            "replace the placeholder {argument} with the database's URL, or with `@FILE` for a file that holds it"
+        )),
+        _ => secrets::read_url(argument),
+    };
+    location.map_err(|text| CliError::new(ExitKind::Usage, text))
 }

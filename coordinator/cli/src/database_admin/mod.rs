@@ -5,7 +5,7 @@ mod location;
 mod owner;
 mod recover;
 
-pub(super) use location::{LocationArgs, Store};
+pub(super) use location::{LocationArgs, Store, read_location};
 
 use crate::client::block_on;
 use crate::databases::{DatabaseLabel, DatabaseNames};

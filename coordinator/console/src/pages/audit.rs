@@ -40,8 +40,8 @@ pub(crate) async fn page(
         @if cards.is_empty() {
             section.card { (empty(
                 "No operator actions",
-                "Commands such as `synod txn resolve`, `synod outbox discard` and `synod member add` are recorded here, \
-                 with their author and reason.",
+                "An action such as aborting a transaction, discarding a message or adding a member is recorded here, \
+                 with its author and reason.",
             )) }
         }
         p.footnote { (prose("The actions in a database are unknown unless it is named with `--database` or `--service`.")) }

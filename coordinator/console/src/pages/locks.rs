@@ -14,7 +14,7 @@ use crate::poller::{ClusterView, leader_response};
 use crate::state::ConsoleState;
 use crate::text::{duration, lock_mode, uuid};
 use crate::widgets::{
-    Column, Row, Tone, badge, card, counted, empty, failure, highlighted, prose, query_value, table,
+    Column, Row, Tone, badge, card, counted, empty, failure, highlighted, query_value, table,
 };
 
 #[derive(serde::Deserialize)]
@@ -83,7 +83,7 @@ async fn locks(cluster: &ClusterView, flags: &ConnectionFlags, after: String) ->
                 p.footnote { a href={ "/locks?after=" (query_value(&last.name)) } { "More locks" } }
             }
         } @else {
-            (empty("No lock is held", "A lock appears here while it has a holder or a waiter. Try `synod lock NAME -- sleep 60`."))
+            (empty("No lock is held", "A lock appears here while it has a holder or a waiter."))
         }
     };
     Ok(card("locks", "Locks", "", &body))
@@ -132,7 +132,7 @@ async fn leases(cluster: &ClusterView, flags: &ConnectionFlags) -> Result<Html, 
             (table(columns, shown.iter().map(row)))
         }
         @if !rest.is_empty() {
-            p.footnote { (prose(&format!("There are more leases: `{}` lists all.", flags.complete("synod lease list")))) }
+            (action("There are more leases. This command lists all.", &flags.complete("synod lease list")))
         }
     };
     Ok(card("leases", "Leases", "", &body))

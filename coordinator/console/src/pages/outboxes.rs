@@ -113,7 +113,7 @@ async fn side(console: &ConsoleState, source: &OutboxSource, is_inbox: bool) -> 
     let dead_letter_table = html! {
         (table(dead_letter_columns, rows.into_iter()))
         @if dead_count > PAGE_SIZE.into() {
-            p.footnote { (prose(&format!("These are the oldest of {}: `{list}` lists more.", number(dead_count)))) }
+            (action(&format!("These are the oldest of {}. This command lists more.", number(dead_count)), &list))
         }
     };
     Ok(html! {

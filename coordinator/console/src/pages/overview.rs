@@ -22,15 +22,6 @@ use crate::widgets::{
     prose, sentence, table,
 };
 
-/// The commands that replicas suggest in their warnings, and that take the connection flags.
-const SUGGESTED_COMMANDS: [&str; 5] = [
-    "synod clock ",
-    "synod member ",
-    "synod restore check",
-    "synod restore release",
-    "synod txn ",
-];
-
 pub(crate) async fn page(State(console): State<Arc<ConsoleState>>) -> Response {
     let cluster = console.poller.cluster().await;
     let health = Health::of(&cluster);
@@ -56,16 +47,30 @@ pub(crate) async fn page(State(console): State<Arc<ConsoleState>>) -> Response {
 }
 
 fn warnings(cluster: &ClusterView, flags: &ConnectionFlags) -> Html {
-    let is_command = |code: &&str| SUGGESTED_COMMANDS.iter().any(|prefix| code.starts_with(prefix));
-    let notices = html! {
-        @for (replica, text) in cluster.warnings() {
-            (notice(Tone::Warning, &html! {
-                p { strong { "Replica " (replica) ": " } (prose(&sentence(text))) }
-                @for code in text.split('`').skip(1).step_by(2).filter(is_command) { (command(&flags.complete(code))) }
-            }))
-        }
-    };
+    let notices = html! { @for (replica, text) in cluster.warnings() { (warning(replica, text, flags)) } };
     html! { @if !is_blank(&notices) { (card("warnings", "Warnings", "", &notices)) } }
+}
+
+/// Renders a replica's warning, followed by the commands that it suggests. The text keeps only their subcommands, because it
+/// lacks the connection flags. It can contain a database's name, so only known commands are offered.
+fn warning(replica: u32, text: &str, flags: &ConnectionFlags) -> Html {
+    let known = [
+        "clock confirm --reason WHY",
+        &format!("member add {replica} --reason WHY"),
+        &format!("member readmit {replica} --reason WHY"),
+        "restore check",
+        "restore release --reason WHY",
+        "txn list --in-doubt",
+        "txn list --unfinished",
+    ];
+    let lines = known.map(|arguments| format!("synod {arguments}"));
+    let suggested = lines.iter().filter(|line| text.contains(&format!("`{line}`")));
+    let text = text.replace("`synod ", "`").replace(" --reason WHY`", "`");
+    let body = html! {
+        p { strong { "Replica " (replica) ": " } (prose(&sentence(&text))) }
+        @for line in suggested { (command(&flags.complete(line))) }
+    };
+    notice(Tone::Warning, &body)
 }
 
 fn replicas(cluster: &ClusterView) -> Html {
@@ -190,7 +195,7 @@ fn database_row(database: &DatabaseStatus, flags: &ConnectionFlags) -> Row<6> {
                 details {
                     summary { "Recover or forget" }
                     (action(
-                        "Finishes the prepared branches without the service. URL is that of the database.",
+                        "Finishes the prepared branches without the service. Add --schema and --role if the service sets them.",
                         &flags.complete("synod database recover URL"),
                     ))
                     (action(

@@ -376,9 +376,9 @@ async fn undecided(
             @if !waiting.is_empty() {
                 p { "Prepared branches are waiting for the outcome in " strong { (waiting.join(", ")) } "." }
             }
-            @if page.restore.is_some() {
+            @if page.restore.is_some() || matches!(state, Some(InDoubtState::Held { .. })) {
                 (action(
-                    "The cluster was restored from a backup, and may have lost this outcome. Check before deciding.",
+                    "The cluster or a database was restored, and may have lost a commit. Check before deciding.",
                     &flags.complete("synod restore check"),
                 ))
             } @else {

@@ -16,6 +16,7 @@ use super::history::{self, Blockers, link};
 use super::selection::{Filter, Selection};
 use super::transaction::waiting_reason;
 use super::{PAGE_SIZE, respond, timeline};
+use crate::commands::{ConnectionFlags, action};
 use crate::health::Health;
 use crate::layout;
 use crate::outbox::is_overdue;
@@ -56,7 +57,7 @@ pub(crate) async fn page(
     }
     let cluster = console.poller.cluster().await;
     let results = match selection.filter {
-        Filter::InDoubt => in_doubt(&cluster, &selection)
+        Filter::InDoubt => in_doubt(&cluster, &console.flags, &selection)
             .await
             .map(|results| (results, html! {})),
         _ => async { recorded(&console, &cluster, &selection, label?).await }.await,
@@ -258,7 +259,11 @@ fn recorded_row(
     }
 }
 
-async fn in_doubt(cluster: &ClusterView, selection: &Selection) -> Result<Html, String> {
+async fn in_doubt(
+    cluster: &ClusterView,
+    flags: &ConnectionFlags,
+    selection: &Selection,
+) -> Result<Html, String> {
     let page = history::in_doubt(cluster, selection.after(), PAGE_SIZE).await?;
     let limits = html! {
         "An undecided transaction is listed only if one of its branches has inquired since this leader took over at "
@@ -280,12 +285,12 @@ async fn in_doubt(cluster: &ClusterView, selection: &Selection) -> Result<Html, 
         Column::Number("Since"),
     ];
     Ok(html! {
-        (table(columns, page.transactions.iter().map(|transaction| in_doubt_row(cluster, transaction))))
+        (table(columns, page.transactions.iter().map(|transaction| in_doubt_row(cluster, flags, transaction))))
         p.footnote { @if !next.transactions.is_empty() { (selection.next_page(last.gtid)) " · " } (limits) }
     })
 }
 
-fn in_doubt_row(cluster: &ClusterView, transaction: &InDoubtTransaction) -> Row<4> {
+fn in_doubt_row(cluster: &ClusterView, flags: &ConnectionFlags, transaction: &InDoubtTransaction) -> Row<4> {
     let (state, since, databases, detail): (_, _, Vec<_>, _) = match &transaction.state {
         InDoubtState::Unfinished {
             recorded_at,
@@ -310,7 +315,10 @@ fn in_doubt_row(cluster: &ClusterView, transaction: &InDoubtTransaction) -> Row<
             badge(Tone::Critical, "Held"),
             transaction.gtid.began_at(),
             branches.iter().map(|branch| &branch.resource).collect(),
-            html! { p.muted { "Its database has lost commits, so it waits for an operator. Run " code { "synod restore check" } "." } },
+            action(
+                "Its database has lost commits, so it waits for an operator. Check before deciding.",
+                &flags.complete("synod restore check"),
+            ),
         ),
     };
     let names: Vec<_> = databases.iter().map(|one| one.name_or_id()).collect();
