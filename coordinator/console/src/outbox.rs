@@ -1,6 +1,10 @@
 //! Reads the queues, messages and open tries of a service's database.
+//!
+//! A page must not wait for a database that is frozen, but it must wait for one that needs seconds to count a large backlog. The
+//! background checks tell them apart: a page waits only a few times as long as the database's last check took.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -10,21 +14,29 @@ use synod_proto::limits::MAX_PAGE_SIZE;
 use synod_proto::v1;
 use synod_proto::v1::message_admin_client::MessageAdminClient;
 use synod_proto::v1::message_admin_server::MessageAdmin;
+use tokio::sync::watch;
+use tokio::time::timeout;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
+use tonic::{Request, Response, Status};
 
 use crate::commands::ConnectionFlags;
 use crate::problem::OVERDUE_MS;
-use crate::responses::response_within;
+use crate::text::format_status;
 
 /// Timeout of a query. Counting a large backlog takes seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A page's query may take this many times as long as the last check, and at least [`MIN_PAGE_TIMEOUT`].
+const PAGE_TIMEOUT_FACTOR: u32 = 3;
+const MIN_PAGE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A database whose outbox and parked messages the console shows.
 pub struct OutboxSource {
     pub(crate) name: String,
     pub(crate) flags: ConnectionFlags,
-    backend: OutboxBackend,
+    backend: Arc<OutboxBackend>,
+    /// How long the last background check took, or why it failed. `None` if queries get the whole [`QUERY_TIMEOUT`].
+    last_check: watch::Sender<Option<Result<Duration, String>>>,
 }
 
 type AdminFuture = BoxFuture<'static, Result<Box<dyn MessageAdmin>, Status>>;
@@ -38,15 +50,15 @@ enum OutboxBackend {
 macro_rules! call {
     ($source:expr, $method:ident, $request:expr) => {{
         let request = Request::new($request);
-        response_within(QUERY_TIMEOUT, async {
-            match &$source.backend {
+        let query = async {
+            match &*$source.backend {
                 OutboxBackend::Database(open) => open().await?.$method(request).await,
                 OutboxBackend::Service(channel) => {
                     MessageAdminClient::new(channel.clone()).$method(request).await
                 }
             }
-        })
-        .await
+        };
+        $source.await_response(query).await
     }};
 }
 
@@ -65,14 +77,33 @@ impl OutboxSource {
             let opening = open();
             Box::pin(async { Ok(Box::new(opening.await.map_err(Status::unavailable)?) as _) })
         }));
-        Self { name, flags, backend }
+        Self::new(name, flags, Arc::new(backend))
     }
 
     /// Reads a database through the admin service of the process that has it open.
     #[must_use]
     pub fn service(name: String, flags: ConnectionFlags, channel: Channel) -> Self {
-        let backend = OutboxBackend::Service(channel);
-        Self { name, flags, backend }
+        Self::new(name, flags, Arc::new(OutboxBackend::Service(channel)))
+    }
+
+    fn new(name: String, flags: ConnectionFlags, backend: Arc<OutboxBackend>) -> Self {
+        let last_check = watch::Sender::new(None);
+        Self {
+            name,
+            flags,
+            backend,
+            last_check,
+        }
+    }
+
+    /// Returns a source for the same database, whose queries get the whole timeout.
+    pub(crate) fn for_checks(&self) -> Self {
+        Self::new(self.name.clone(), self.flags.clone(), self.backend.clone())
+    }
+
+    /// Records how long a background check took or why it failed, which limits the time of the following queries.
+    pub(crate) fn record_check(&self, result: Result<Duration, String>) {
+        self.last_check.send_replace(Some(result));
     }
 
     pub(crate) async fn queues(&self, is_inbox: bool) -> Result<Vec<v1::QueueStatus>, String> {
@@ -145,6 +176,26 @@ impl OutboxSource {
             ..v1::MessageSelector::default()
         };
         call!(self, get_content, selector)
+    }
+
+    async fn await_response<T>(
+        &self,
+        query: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, String> {
+        let last_check = self.last_check.borrow().clone();
+        let limit = match last_check {
+            None => QUERY_TIMEOUT,
+            Some(Ok(duration)) => (duration * PAGE_TIMEOUT_FACTOR).clamp(MIN_PAGE_TIMEOUT, QUERY_TIMEOUT),
+            Some(Err(_)) => MIN_PAGE_TIMEOUT,
+        };
+        match (timeout(limit, query).await, last_check) {
+            (Ok(response), _) => response
+                .map(Response::into_inner)
+                .map_err(|status| format_status(&status)),
+            // The check has waited long enough to learn the reason.
+            (Err(_), Some(Err(error))) => Err(error),
+            (Err(_), _) => Err(format!("no response within {:.1} s", limit.as_secs_f64())),
+        }
     }
 }
 

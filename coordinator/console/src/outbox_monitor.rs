@@ -49,18 +49,24 @@ struct KnownDiscards {
 
 impl OutboxMonitor {
     pub(crate) fn new(sources: &[OutboxSource]) -> Self {
-        let unread = |source: &OutboxSource| OutboxCheck::failed(source, "the first check is still running");
+        let unread = |source: &OutboxSource| {
+            let error = "the first check is still running";
+            source.record_check(Err(error.to_owned()));
+            OutboxCheck::failed(source, error)
+        };
         Self(Arc::new(Mutex::new(sources.iter().map(unread).collect())))
     }
 
     pub(crate) async fn run(&self, sources: &[OutboxSource]) -> Infallible {
         join_all(sources.iter().enumerate().map(async |(index, source)| {
-            let mut discards = KnownDiscards::default();
+            let (checked, mut discards) = (source.for_checks(), KnownDiscards::default());
             loop {
                 let started_at = Instant::now();
-                let check = OutboxCheck::of(source, &mut discards).await;
+                let check = OutboxCheck::of(&checked, &mut discards).await;
+                let duration = started_at.elapsed();
+                source.record_check(check.as_ref().map(|_| duration).map_err(Clone::clone));
                 self.update(index, source, check);
-                sleep((started_at.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+                sleep((duration * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
             }
         }))
         .await;

@@ -110,8 +110,11 @@ async fn check_only_dev_accepts(server: &PrivateServer, problems: &[&str]) {
     let console_url = DevOutput::read(&mut dev, &[]).await.console_url;
     wait_until_a_branch_begins(&socket).await;
     let outboxes = synod_processes::console::ConsoleUrl::parse(&console_url).page("/outboxes");
-    let page = reqwest::get(outboxes).await.unwrap().text().await.unwrap();
-    assert!(page.contains("No queues"), "{page}");
+    eventually("the console reads the database", async || {
+        let page = reqwest::get(&outboxes).await.unwrap().text().await.unwrap();
+        page.contains("No queues").then_some(())
+    })
+    .await;
     for problem in problems {
         let warning = format!("`synod agent` would reject this server: {problem}");
         assert!(dev.log_output().contains(&warning), "{}", dev.log_output());
