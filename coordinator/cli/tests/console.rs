@@ -53,7 +53,7 @@ async fn dev_console_explains_empty_pages_and_escapes_input() {
         ("/transactions?filter=in-doubt", "Nothing is in doubt"),
         (
             "/transactions/01932f5e-7a3b-7000-8000-000000000001",
-            "No outcome yet",
+            "No transaction with this id is known",
         ),
         ("/transactions/x", "404 Not Found"),
         ("/locks", "No lock is held"),

@@ -86,7 +86,7 @@ pub(crate) fn charts(samples: &VecDeque<ChartSample>) -> Html {
         div.charts id="charts" {
             (chart("Commits", "per second", Tone::Good, &commits, format_rate))
             (chart("Commit latency", "99th percentile", Tone::Accent, &latency, |us| elapsed(rounded(us))))
-            (chart("Aborts", "per second", Tone::Critical, &aborts, format_rate))
+            (chart("Aborted attempts", "per second", Tone::Critical, &aborts, format_rate))
         }
     }
 }

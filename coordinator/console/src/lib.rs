@@ -8,6 +8,7 @@
 //! the current page again every few seconds, and updates it in place.
 
 mod access;
+mod causes;
 mod chart;
 mod commands;
 mod follower;

@@ -12,6 +12,7 @@ use synod_proto::ids::Gtid;
 use synod_proto::v1;
 use tokio::time::{Instant, sleep};
 
+use crate::causes::ErrorPattern;
 use crate::outbox::{OutboxSource, is_overdue, parse_gtid};
 use crate::problem::{OVERDUE_MS, Problem};
 use crate::story::MessageFlag;
@@ -37,6 +38,8 @@ struct OutboxCheck {
     resource: Vec<u8>,
     problems: Vec<Problem>,
     flagged: BTreeMap<MessageFlag, BTreeSet<Gtid>>,
+    /// The transactions of the flagged messages, by the error of their last delivery.
+    errors: BTreeMap<String, BTreeSet<Gtid>>,
 }
 
 /// The transactions of the messages that operators have deleted in one database.
@@ -100,11 +103,20 @@ impl OutboxMonitor {
         open.flat_map(|(_, gtids)| gtids).copied().collect()
     }
 
-    /// An unreadable database keeps its flags, since nothing shows that their causes are gone.
+    /// Returns the transactions with a dead or overdue message whose error matches.
+    pub(crate) fn with_error(&self, pattern: &ErrorPattern) -> BTreeSet<Gtid> {
+        let checks = self.checks();
+        let all = checks.iter().flat_map(|check| &check.errors);
+        let matching = all.filter(|(error, _)| pattern.is_in(error));
+        matching.flat_map(|(_, gtids)| gtids).copied().collect()
+    }
+
+    /// An unreadable database keeps its flags and errors, since nothing shows that their causes are gone.
     fn update(&self, index: usize, source: &OutboxSource, check: Result<OutboxCheck, String>) {
         let latest = &mut self.checks()[index];
         *latest = check.unwrap_or_else(|error| OutboxCheck {
             flagged: std::mem::take(&mut latest.flagged),
+            errors: std::mem::take(&mut latest.errors),
             ..OutboxCheck::failed(source, &error)
         });
     }
@@ -164,6 +176,10 @@ impl OutboxCheck {
             for message in &page.messages {
                 if let (Some(flag), Some(gtid)) = (MessageFlag::of(message), &message.gtid) {
                     self.flag(flag, gtid);
+                    self.errors
+                        .entry(message.reason.clone())
+                        .or_default()
+                        .extend(parse_gtid(gtid));
                 }
             }
             match page.next_after {

@@ -7,6 +7,9 @@ use synod_proto::ids::{ResourceId, UnixMillis};
 use synod_proto::v1;
 use tonic::Status;
 
+/// Accompanies the results of a search for a label that was truncated.
+pub const TRUNCATED_LABEL_WARNING: &str = "a label's value is truncated to 128 bytes, so these transactions may belong to other values with the same beginning";
+
 /// Formats the age of a timestamp. A timestamp in the future (clock skew) has an age of 0 s.
 #[must_use]
 pub fn age(now_unix_ms: u64, then_unix_ms: u64) -> String {

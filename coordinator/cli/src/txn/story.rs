@@ -54,7 +54,7 @@ impl StoryRows {
             for flag in story.flags() {
                 *rows.flag_counts.entry(flag).or_default() += 1;
             }
-            rows.notes.extend(story.notes);
+            rows.notes.extend(story.notes());
         }
         rows
     }

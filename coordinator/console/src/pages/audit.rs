@@ -10,6 +10,7 @@ use synod_proto::history::PublishedMessage;
 use synod_proto::ids::UnixMillis;
 use synod_proto::v1;
 
+use super::pager::{Pager, cut_to_page};
 use super::{PAGE_SIZE, history, respond};
 use crate::layout;
 use crate::poller::{ClusterView, leader_response};
@@ -18,22 +19,22 @@ use crate::state::ConsoleState;
 use crate::story::{MessageFlag, message_title};
 use crate::widgets::{Column, Row, card, empty, failure, prose, table, time};
 
-/// Selects an older page of one log.
+/// Selects the log that a later page continues. The first page shows all.
 #[derive(Default, serde::Deserialize)]
 #[serde(default)]
-pub(crate) struct AuditCursor {
+pub(crate) struct LogSelection {
     /// 0 for the coordinator, which the databases follow.
     log: usize,
-    before: Option<u64>,
 }
 
 pub(crate) async fn page(
     State(console): State<Arc<ConsoleState>>,
-    Query(cursor): Query<AuditCursor>,
+    Query(selection): Query<LogSelection>,
+    Query(pager): Query<Pager>,
 ) -> Response {
     let cluster = console.poller.cluster().await;
-    let logs = (0..=console.outboxes.len()).filter(|log| cursor.before.is_none() || *log == cursor.log);
-    let reading = Vec::from_iter(logs.map(|log| log_card(&console, &cluster, log, cursor.before)));
+    let logs = (0..=console.outboxes.len()).filter(|log| pager.cursor().is_none() || *log == selection.log);
+    let reading = Vec::from_iter(logs.map(|log| log_card(&console, &cluster, log, &pager)));
     let cards = Vec::from_iter(join_all(reading).await.into_iter().flatten());
     let body = html! {
         @for card in &cards { (card) }
@@ -51,15 +52,10 @@ pub(crate) async fn page(
 }
 
 /// Returns `None` if the log is empty.
-async fn log_card(
-    console: &ConsoleState,
-    cluster: &ClusterView,
-    log: usize,
-    before: Option<u64>,
-) -> Option<Html> {
+async fn log_card(console: &ConsoleState, cluster: &ClusterView, log: usize, pager: &Pager) -> Option<Html> {
     let request = v1::ListAuditRecordsRequest {
-        before,
-        max_count: PAGE_SIZE,
+        before: pager.cursor().and_then(|cursor| cursor.parse().ok()),
+        max_count: PAGE_SIZE + 1,
         gtid: None,
     };
     let (name, page) = match log.checked_sub(1).map(|index| &console.outboxes[index]) {
@@ -72,21 +68,20 @@ async fn log_card(
             ("the coordinator".to_owned(), reading.await)
         }
     };
-    let page = match page {
-        Ok(page) if page.records.is_empty() => return None,
-        Ok(page) => page,
+    let mut records = match page {
+        Ok(page) if page.records.is_empty() && pager.cursor().is_none() => return None,
+        Ok(page) => page.records,
         Err(error) => return Some(failure(&format!("the audit log of {name}"), &error)),
     };
+    let next = cut_to_page(&mut records).map(|last| last.number.to_string());
     let columns = [
         Column::Text("Action"),
         Column::Number("Recorded"),
         Column::Number("Number"),
     ];
     let body = html! {
-        (table(columns, page.records.into_iter().map(|record| row(log, record))))
-        @if let Some(before) = page.next_before {
-            p.footnote { a href={ "/audit?log=" (log) "&before=" (before) } { "Older records" } }
-        }
+        (table(columns, records.into_iter().map(|record| row(log, record))))
+        (pager.links(&format!("/audit?log={log}"), next))
     };
     Some(card(&format!("log-{log}"), &format!("On {name}"), "", &body))
 }

@@ -10,11 +10,10 @@ use synod_proto::history::{Blocker, HistoryRecord, Label, LockWait, MESSAGE_LABE
 use synod_proto::ids::{Gtid, UnixMillis};
 use synod_proto::limits::MAX_DEADLINE_MS;
 use synod_proto::session::{
-    AbortCause, AbortKind, BranchStatus, CompletionStatus, InDoubtPage, Outcome, TransactionStatus,
+    AbortCause, BranchStatus, CompletionStatus, InDoubtPage, Outcome, TransactionStatus,
 };
 use synod_proto::v1;
 
-use super::timeline;
 use crate::poller::{ClusterView, leader_response};
 use crate::responses::decode;
 use crate::store::{Coverage, HistoryReader, StoreResult};
@@ -141,34 +140,6 @@ pub(super) fn abort_cause<'a>(
     record.and_then(|record| record.cause.as_ref()).or(logged)
 }
 
-/// Says why a transaction aborted, in a title and a message. If a call failed, that is the failure at its root.
-pub(super) fn abort_summary<'a>(
-    cause: &'a AbortCause,
-    record: Option<&'a HistoryRecord>,
-) -> (String, &'a str) {
-    if let Some(span) = record.and_then(HistoryRecord::root_cause) {
-        let title = format!("{} {} failed", timeline::title(span.kind), span.name);
-        return (title, span.error.as_deref().unwrap_or_default());
-    }
-    // An initiator that runs and is connected proposes an outcome by its deadline.
-    let has_missed_deadline = cause.kind == AbortKind::Deadline
-        && record.is_some_and(|record| record.is_decided && !record.has_final_report());
-    if has_missed_deadline || cause.kind == AbortKind::InitiatorLost {
-        return ("Aborted: the initiator stopped".to_owned(), &cause.text);
-    }
-    let summary = cause.kind.summary();
-    match record.and_then(|record| record.cause_database.as_ref()) {
-        Some(database) => (format!("{summary} in {}", database.name_or_id()), &cause.text),
-        None => (summary.to_owned(), &cause.text),
-    }
-}
-
-pub(super) fn abort_line(cause: &AbortCause, record: Option<&HistoryRecord>) -> Html {
-    let (title, message) = abort_summary(cause, record);
-    let separator = if title.contains(": ") { "; " } else { ": " };
-    html! { (title) @if !message.is_empty() { (separator) (message) } }
-}
-
 /// A record of each transaction that has blocked another, if the history has one.
 pub(super) struct Blockers(BTreeMap<Gtid, HistoryRecord>);
 
@@ -211,7 +182,7 @@ pub(super) fn title(gtid: Gtid, labels: &[Label]) -> Html {
     html! {
         @if labels.is_empty() { code { (gtid.to_string()) } }
         span.names { @for label in labels {
-            span.name title=(label.to_string()) { span.muted { (label.key()) "=" } (label.value()) }
+            span.name { span.muted { (label.key()) "=" } (label.value()) }
         } }
     }
 }
@@ -230,7 +201,7 @@ pub(super) fn labels(labels: &[Label]) -> Html {
         @if !labels.is_empty() {
             span.labels {
                 @for label in labels {
-                    a.label title=(label.to_string()) href={ "/transactions?search=" (query_value(&label.to_string())) } {
+                    a.label href={ "/transactions?search=" (query_value(&label.to_string())) } {
                         span { (label.key()) "=" } (label.value())
                     }
                 }

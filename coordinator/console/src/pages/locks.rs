@@ -7,6 +7,7 @@ use axum::response::Response;
 use maud::{Html, html};
 use synod_proto::v1;
 
+use super::pager::{Pager, cut_to_page};
 use super::{PAGE_SIZE, respond};
 use crate::commands::{ConnectionFlags, action};
 use crate::layout;
@@ -17,19 +18,10 @@ use crate::widgets::{
     Column, Row, Tone, badge, card, counted, empty, failure, highlighted, query_value, table,
 };
 
-#[derive(serde::Deserialize)]
-pub(crate) struct LockCursor {
-    #[serde(default)]
-    after: String,
-}
-
-pub(crate) async fn page(
-    State(console): State<Arc<ConsoleState>>,
-    Query(cursor): Query<LockCursor>,
-) -> Response {
+pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Query(pager): Query<Pager>) -> Response {
     let cluster = console.poller.cluster().await;
     let body = match tokio::try_join!(
-        locks(&cluster, &console.flags, cursor.after),
+        locks(&cluster, &console.flags, &pager),
         leases(&cluster, &console.flags)
     ) {
         Ok((locks, leases)) => html! { (locks) (leases) },
@@ -42,13 +34,13 @@ pub(crate) async fn page(
     ))
 }
 
-async fn locks(cluster: &ClusterView, flags: &ConnectionFlags, after: String) -> Result<Html, String> {
+async fn locks(cluster: &ClusterView, flags: &ConnectionFlags, pager: &Pager) -> Result<Html, String> {
     let request = v1::ListLocksRequest {
         prefix: String::new(),
-        after,
+        after: pager.cursor().unwrap_or_default().to_owned(),
     };
-    let locks = leader_response(cluster.admin()?.list_locks(request)).await?.locks;
-    let (shown, rest) = locks.split_at(locks.len().min(PAGE_SIZE as usize));
+    let mut locks = leader_response(cluster.admin()?.list_locks(request)).await?.locks;
+    let next = cut_to_page(&mut locks).map(|last| last.name.clone());
     let row = |lock: &v1::LockStatus| Row {
         id: format!("lock-{}", query_value(&lock.name)),
         cells: [
@@ -77,14 +69,13 @@ async fn locks(cluster: &ClusterView, flags: &ConnectionFlags, after: String) ->
         Column::Number("Waiting"),
     ];
     let body = html! {
-        @if let Some(last) = shown.last() {
-            (table(columns, shown.iter().map(row)))
-            @if !rest.is_empty() {
-                p.footnote { a href={ "/locks?after=" (query_value(&last.name)) } { "More locks" } }
-            }
+        @if locks.is_empty() {
+            @let title = if pager.cursor().is_some() { "No more locks" } else { "No lock is held" };
+            (empty(title, "A lock appears here while it has a holder or a waiter."))
         } @else {
-            (empty("No lock is held", "A lock appears here while it has a holder or a waiter."))
+            (table(columns, locks.iter().map(row)))
         }
+        (pager.links("/locks", next))
     };
     Ok(card("locks", "Locks", "", &body))
 }

@@ -6,11 +6,13 @@ mod history;
 pub(crate) mod locks;
 pub(crate) mod outboxes;
 pub(crate) mod overview;
+mod pager;
 mod selection;
 mod story;
 mod timeline;
 pub(crate) mod transaction;
 pub(crate) mod transactions;
+mod undecided;
 
 use std::sync::Arc;
 

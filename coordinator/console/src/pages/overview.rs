@@ -31,7 +31,7 @@ pub(crate) async fn page(State(console): State<Arc<ConsoleState>>) -> Response {
                 p { (prose(&sentence(&statement.text))) @if let Some((title, path)) = &statement.link { " " a href=(path) { (title) } } }
             }
         })) }
-        div.toolbar id="toolbar" { form action="/transactions" role="search" { (search_field("")) } }
+        div.toolbar id="toolbar" { form action="/transactions" role="search" autocomplete="off" { (search_field("")) } }
         (warnings(&cluster, &console.flags))
         (charts(&cluster.samples))
         (replicas(&cluster))

@@ -6,23 +6,22 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use maud::{Html, html};
-use synod_proto::ids::{Gtid, UnixMillis};
+use synod_proto::ids::UnixMillis;
 
-use crate::store::LabelPattern;
-use crate::widgets::{icon, query_value};
+use crate::store::{MAX_ERROR_SCAN, TextPattern};
+use crate::text::{TRUNCATED_LABEL_WARNING, utc};
+use crate::widgets::{Tone, icon, notice, number, query_value, sentence};
 
 #[derive(Clone, Default, serde::Deserialize)]
 #[serde(default)]
 pub(crate) struct Selection {
-    /// A gtid; or a label as `KEY=VALUE`, the value of any label, or a prefix of either.
+    /// A gtid; or a label as `KEY=VALUE`, the value of any label, or a prefix of either; or a part of an error.
     search: String,
     pub(super) filter: Filter,
     /// The earliest begin, in UTC, as in `2026-03-01T14:00`.
     from: String,
     /// The latest begin.
     to: String,
-    /// The last gtid of the previous page.
-    after: String,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
@@ -42,10 +41,10 @@ impl Filter {
         match self {
             Self::All => "One row for each request, with its last attempt, newest first.",
             Self::Attention => {
-                "Transactions with a dead letter, or with an overdue message, step or branch, newest first."
+                "Requests with a dead letter, or with an overdue message, step or branch, newest first."
             }
-            Self::Aborted => "Aborts and their causes, newest first.",
-            Self::Slow => "Transactions that took at least 1 s with their earlier attempts, newest first.",
+            Self::Aborted => "Requests whose last attempt aborted, with its cause, newest first.",
+            Self::Slow => "Requests that took at least 1 s with all their attempts, newest first.",
             Self::InDoubt => "Transactions that a database has prepared and not finished, oldest first.",
         }
     }
@@ -67,10 +66,6 @@ impl Selection {
         self.search.trim()
     }
 
-    pub(super) fn after(&self) -> Option<Gtid> {
-        self.after.parse().ok()
-    }
-
     pub(super) fn period(&self) -> Result<RangeInclusive<UnixMillis>, String> {
         let from = parse_time(&self.from)?.map_or(UnixMillis(0), |from| *from.start());
         let to = parse_time(&self.to)?.map_or(UnixMillis(u64::MAX), |to| *to.end());
@@ -81,6 +76,8 @@ impl Selection {
     }
 
     pub(super) fn toolbar(&self) -> Html {
+        let from = field_value(&self.from, RangeInclusive::start);
+        let to = field_value(&self.to, RangeInclusive::end);
         html! {
             div.toolbar id="toolbar" {
                 nav aria-label="Filters" {
@@ -88,12 +85,12 @@ impl Selection {
                         a href=(self.url(filter)) aria-current=[(filter == self.filter).then_some("true")] { (filter.names().1) }
                     }
                 }
-                form.wide action="/transactions" role="search" {
+                form.wide action="/transactions" role="search" autocomplete="off" {
                     (search_field(&self.search))
                     @if self.filter != Filter::InDoubt {
                         input type="hidden" name="filter" value=(self.filter.names().0);
-                        label { "From (UTC)" input type="datetime-local" name="from" step="any" value=(self.from); }
-                        label { "To (UTC)" input type="datetime-local" name="to" step="any" value=(self.to); }
+                        label { "From (UTC)" input type="datetime-local" name="from" step="any" value=(from); }
+                        label { "To (UTC)" input type="datetime-local" name="to" step="any" value=(to); }
                     }
                     button { "Search" }
                 }
@@ -101,35 +98,58 @@ impl Selection {
         }
     }
 
-    pub(super) fn next_page(&self, last: Gtid) -> Html {
-        html! { a href={ (self.url(self.filter)) "&after=" (last.to_string()) } { "Next page" } }
+    pub(super) fn first_page(&self) -> String {
+        self.url(self.filter)
     }
 
     /// Says how the search text was matched, so that another order is not taken for the one that was asked for.
-    pub(super) fn explain(&self, label: Option<&LabelPattern>) -> Html {
-        let by_prefix = Self {
+    pub(super) fn explain(&self, pattern: Option<&TextPattern>) -> Html {
+        let partial = Self {
             search: format!("{}*", self.text()),
             ..self.clone()
         };
-        html! { @match label {
-            Some(LabelPattern::Exact(_)) => {
-                p.footnote { "Exact matches. " a href=(by_prefix.url(self.filter)) { "Search by this prefix" } }
+        html! { @match pattern {
+            Some(TextPattern::Exact(_)) => {
+                p.footnote { "Exact matches. " a href=(partial.first_page()) { "Search by this prefix, and in errors" } }
             }
-            Some(LabelPattern::Prefix(prefix)) => {
-                p.footnote { @if prefix == self.text() { "No exact match. " } "Labels that start with " code { (prefix) } }
+            Some(TextPattern::Truncated(_)) => { (notice(Tone::Warning, &html! {
+                strong { "Only the beginning matches" }
+                p { (sentence(TRUNCATED_LABEL_WARNING)) }
+            })) }
+            Some(TextPattern::Partial(text)) => {
+                p.footnote {
+                    @if text == self.text() { "No exact match. " }
+                    "Labels that start with " code { (text) } ", and recent errors that contain it."
+                }
             }
             None => {}
         } }
     }
 
-    pub(super) fn empty_title(&self) -> &'static str {
-        match self.filter {
-            _ if self.after().is_some() => "No more transactions",
-            _ if self.conditions().next().is_some() => "The history has no such transaction",
+    /// Says what was searched without a result.
+    pub(super) fn explain_empty(&self, is_first_page: bool) -> Html {
+        let has_period = !self.from.is_empty() || !self.to.is_empty();
+        let title = match self.filter {
+            _ if !is_first_page => "No more transactions",
+            Filter::All if self.conditions().next().is_some() => "The history has no such transaction",
+            _ if self.conditions().next().is_some() => "No transaction matches under this filter",
             Filter::Attention => "No transaction in the history is known to need attention",
             Filter::Slow => "The history has no slow transactions",
-            Filter::Aborted => "No recent aborts",
+            Filter::Aborted => "No recent request has ended in an abort",
             Filter::All | Filter::InDoubt => "No recent transactions",
+        };
+        html! {
+            h3 { (title) }
+            @if !self.text().is_empty() {
+                p {
+                    "The search covers whole gtids, labels and their prefixes, and errors: those of dead and overdue messages, and "
+                    "those in the newest " (number(MAX_ERROR_SCAN as u64)) " transactions and aborts of the time range. It does not "
+                    "cover the services' data, or the keys and bodies of messages."
+                }
+                @if has_period || self.filter != Filter::All {
+                    p { a href={ "/transactions?search=" (query_value(self.text())) } { "Search without the filter and the time range" } }
+                }
+            }
         }
     }
 
@@ -155,8 +175,19 @@ impl Selection {
 pub(super) fn search_field(text: &str) -> Html {
     html! {
         (icon("M7 2.5a4.5 4.5 0 1 0 0 9 4.5 4.5 0 0 0 0-9M10.3 10.3l3.2 3.2"))
-        input id="search" type="search" name="search" value=(text) aria-label="Search by label, prefix or gtid"
-            placeholder="Find o-17, order=o-1* or a gtid" autocomplete="off" spellcheck="false";
+        input id="search" type="search" name="search" value=(text) aria-label="Search by label, prefix, error or gtid"
+            placeholder="Find o-17, order=o-1*, an error or a gtid" spellcheck="false";
+    }
+}
+
+/// Returns the value of a time field. A browser would leave the field empty for a day or for a time with an offset, although
+/// they apply, so those are shown as their `bound`.
+fn field_value(text: &str, bound: fn(&RangeInclusive<UnixMillis>) -> &UnixMillis) -> String {
+    match parse_time(text) {
+        Ok(Some(period)) if !text.contains(':') || text.parse::<Timestamp>().is_ok() => {
+            utc(*bound(&period)).replace(" UTC", "")
+        }
+        _ => text.to_owned(),
     }
 }
 

@@ -9,7 +9,7 @@ use super::outboxes::message_detail;
 use crate::state::ConsoleState;
 use crate::story::{DeliveryState, MessageFlag, MessageStory, StepState, StepStory, Story, message_title};
 use crate::widgets::{
-    Column, Row, Tone, badge, capitalized, card, notice, prose, query_value, sentence, table, time,
+    Column, Row, Tone, badge, capitalized, card, failure, notice, prose, query_value, sentence, table, time,
 };
 
 /// Renders the badge.
@@ -35,6 +35,15 @@ pub(super) fn warning(message: &MessageStory<'_>) -> Option<Html> {
         p { @if let Some(at) = message.ended_at() { (time(at)) ": " } (message.reason()) }
     };
     Some(notice(tone, &body))
+}
+
+/// Names each database whose steps and messages are missing from the page.
+pub(super) fn unreadable_databases(stories: &[(Gtid, Story<'_>)]) -> Html {
+    html! {
+        @for (source, error) in stories.iter().flat_map(|(_, story)| &story.unreadable) {
+            (failure(&format!("the steps and messages of the database {}", source.name), error))
+        }
+    }
 }
 
 /// Renders the story of a transaction, which comes first, and those of its request's other attempts.
@@ -77,7 +86,7 @@ pub(super) async fn cards(
         } @else if is_committed {
             p.footnote id="messages" { "Messages: unknown. No delivery has been reported, and the transaction may have published none." }
         }
-        @for note in stories.iter().flat_map(|(_, story)| &story.notes) { p.footnote { (prose(&sentence(note))) } }
+        @for note in stories.iter().flat_map(|(_, story)| &story.limits) { p.footnote { (prose(&sentence(note))) } }
     }
 }
 

@@ -6,7 +6,7 @@ use synod_proto::history::{
 };
 use synod_proto::ids::Gtid;
 
-use super::history::abort_line;
+use crate::causes::{abort_line, span_title};
 use crate::story::{DeliveryState, Story, message_title};
 use crate::widgets::{Tone, counted, elapsed, sentence, time};
 
@@ -28,7 +28,7 @@ pub(super) fn spans(record: &HistoryRecord, events: &Html) -> Html {
             @for span in spans {
                 div.span.branch.(span_tone(span)) {
                     div data-depth=(span.depth.min(MAX_INDENT)) {
-                        span.muted { (title(span.kind)) } " " (span.name)
+                        span.muted { (span_title(span.kind)) } " " (span.name)
                     }
                     (bar(span.start_us.into(), span.duration_us.into(), total_us))
                     @if let Some(error) = &span.error { p data-depth=(span.depth.min(MAX_INDENT)) { (error) } }
@@ -139,26 +139,11 @@ pub(super) fn bottleneck(record: &HistoryRecord) -> Option<String> {
     };
     let names: Vec<_> = spans.iter().map(|span| span.name.as_str()).collect();
     let subject = match names[..] {
-        [name] => format!("{} {name}", title(longest.kind)),
+        [name] => format!("{} {name}", span_title(longest.kind)),
         _ => format!("Overlapping branches in {}", names.join(", ")),
     };
     let duration = elapsed(longest.duration_us.into());
     Some(format!("{} took {duration}", subject.trim_end()))
-}
-
-/// Returns the words that precede the name of a span's database or target.
-pub(super) fn title(kind: SpanKind) -> &'static str {
-    match kind {
-        SpanKind::Branch => "Branch in",
-        SpanKind::SharedBranch => "Shared branch in",
-        SpanKind::Prepare => "Prepare in",
-        SpanKind::PrepareSteps => "Prepare of the steps' branch in",
-        SpanKind::Try => "Try of the step",
-        SpanKind::Call => "Call",
-        SpanKind::Lock => "Waiting for the lock",
-        SpanKind::LeaderWait => "Waiting for a leader",
-        SpanKind::Decision => "Decision",
-    }
 }
 
 fn span_tone(span: &TimelineSpan) -> Tone {

@@ -4,24 +4,25 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
-use axum::response::Response;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
 use maud::{Html, html};
-use synod_proto::history::{HistoryRecord, Label};
+use synod_proto::history::{HistoryEvent, HistoryRecord, Label};
 use synod_proto::ids::Gtid;
-use synod_proto::session::{BranchStatus, CompletionStatus, InDoubtState, Outcome, TransactionStatus};
+use synod_proto::session::{BranchStatus, CompletionStatus, Outcome, TransactionStatus};
 
 use super::history::{self, Blockers};
-use super::{not_found, respond, story, timeline};
+use super::undecided::{Inquiries, unknown};
+use super::{respond, story, timeline};
+use crate::causes::{abort_line, abort_summary};
 use crate::commands::{ConnectionFlags, action};
 use crate::health::is_stalled;
 use crate::layout;
 use crate::poller::ClusterView;
 use crate::state::ConsoleState;
+use crate::store::{HistoryReader, StoreResult};
 use crate::story::{Story, is_branch_of_steps};
 use crate::widgets::{Column, Row, Tone, badge, card, counted, failure, is_blank, notice, table, time};
-
-/// Number of in-doubt transactions that are searched for an undecided one. It is the RPC's largest page.
-const IN_DOUBT_SEARCH_COUNT: u32 = 1000;
 
 #[derive(Default)]
 struct Details {
@@ -31,11 +32,24 @@ struct Details {
     body: Html,
 }
 
-pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Path(gtid): Path<String>) -> Response {
-    let Ok(gtid) = gtid.parse::<Gtid>() else {
-        return not_found(State(console)).await;
-    };
+/// What the history has on a transaction's request.
+struct RequestHistory {
+    /// There is one record for each attempt and reporter.
+    attempts: Vec<HistoryRecord>,
+    /// The last attempt, if it is a later one.
+    last_retry: Option<HistoryRecord>,
+    events: Vec<HistoryEvent>,
+    blockers: Blockers,
+}
+
+pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Path(id): Path<String>) -> Response {
     let cluster = console.poller.cluster().await;
+    let Ok(gtid) = id.parse::<Gtid>() else {
+        let body = unknown(&id, &console.history.coverage());
+        let content = html! { header { h1 { code { (id) } } } (body) };
+        let page = layout::TRANSACTIONS.document(&cluster, "Unknown transaction", &content);
+        return (StatusCode::NOT_FOUND, respond(page)).into_response();
+    };
     let details = details(&console, &cluster, gtid).await;
     let Details { labels, badges, body } = details.unwrap_or_else(|error| Details {
         body: failure("the transaction", &error),
@@ -54,30 +68,72 @@ pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Path(gtid): P
     respond(layout::TRANSACTIONS.document(&cluster, &title, &content))
 }
 
-async fn details(console: &ConsoleState, cluster: &ClusterView, gtid: Gtid) -> Result<Details, String> {
-    // The history is shown even while the coordinator is unavailable.
-    let current = history::status(cluster, gtid).await;
-    let status = current.as_ref().ok();
-    let reading = console.read_history(move |reader| {
-        let attempts = reader.attempts(gtid)?;
+impl RequestHistory {
+    fn read(reader: &HistoryReader, gtid: Gtid) -> StoreResult<Self> {
+        let last_retry = reader
+            .retries(gtid)?
+            .pop()
+            .and_then(|records| records.into_iter().next());
+        let mut attempts = reader.attempts(gtid)?;
+        if let (true, Some(last)) = (attempts.is_empty(), &last_retry) {
+            attempts = reader.attempts(last.gtid)?;
+        }
         let mut events = Vec::new();
         for gtid in BTreeSet::from_iter(attempts.iter().map(|record| record.gtid).chain([gtid])) {
             events.extend(reader.events(gtid)?);
         }
-        Ok((Blockers::of(reader, attempts.iter())?, attempts, events))
-    });
-    let (blockers, attempts, events) = reading.await?;
+        Ok(Self {
+            blockers: Blockers::of(reader, attempts.iter())?,
+            attempts,
+            last_retry,
+            events,
+        })
+    }
+}
+
+async fn details(console: &ConsoleState, cluster: &ClusterView, gtid: Gtid) -> Result<Details, String> {
+    // The history is shown even while the coordinator is unavailable.
+    let current = history::status(cluster, gtid).await;
+    let status = current.as_ref().ok();
+    let reading = console.read_history(move |reader| RequestHistory::read(reader, gtid));
+    let RequestHistory {
+        attempts,
+        last_retry,
+        events,
+        blockers,
+    } = reading.await?;
     let coverage = console.history.coverage();
     // There is one record for each identity that has reported on the transaction.
     let records: Vec<_> = attempts.iter().filter(|record| record.gtid == gtid).collect();
     let record = records.first().copied();
     let outcome = history::outcome(status, record);
+    let inquiries = match (status, outcome) {
+        (Some(_), None) => Inquiries::of(cluster, gtid).await,
+        _ => Ok(Inquiries::default()),
+    };
     let stories = Story::read_request(&console.outboxes, (gtid, outcome), &attempts, &events).await;
+    let failures = html! {
+        @if let Err(error) = &current { (failure("the transaction's current state", error)) }
+        @if let Err(error) = &inquiries { (failure("the prepared branches", error)) }
+        (story::unreadable_databases(&stories))
+    };
+    let inquiries = inquiries.unwrap_or_default();
+    let gaps = history::gaps(&coverage, gtid.began_at()..=gtid.began_at());
     let own_story = &stories[0].1;
+    let is_in_history = !attempts.is_empty() || !events.is_empty();
+    let is_in_database =
+        !inquiries.waiting.is_empty() || !own_story.steps.is_empty() || !own_story.messages.is_empty();
+    if outcome.is_none() && !is_in_history && !is_in_database {
+        return Ok(Details {
+            labels: Vec::new(),
+            badges: badge(Tone::Neutral, "Unknown"),
+            body: html! { (failures) (unknown(&gtid.to_string(), &coverage)) (gaps) },
+        });
+    }
     let messages = Vec::from_iter(stories.iter().flat_map(|(_, story)| story.all_messages()));
     let mut flags = BTreeSet::from_iter(stories.iter().flat_map(|(_, story)| story.flags()));
     // A database that cannot be read now keeps the flags of its last check.
-    if !own_story.notes.is_empty() {
+    if stories.iter().any(|(_, story)| story.notes().next().is_some()) {
         let gtids = Vec::from_iter(stories.iter().map(|(gtid, _)| *gtid));
         flags.extend(cluster.outboxes.flags_of(&gtids));
     }
@@ -96,15 +152,24 @@ async fn details(console: &ConsoleState, cluster: &ClusterView, gtid: Gtid) -> R
         ),
         // The history may already have an outcome, in which case the card's advice to abort would mislead.
         Some(TransactionStatus::Undecided) if outcome.is_none() => {
-            let card = undecided(cluster, &console.flags, gtid, record).await;
-            card.unwrap_or_else(|error| failure("the prepared branches", &error))
+            inquiries.card(&console.flags, gtid, record)
         }
         _ => html! {},
     };
     let is_missing = |gtid| attempts.iter().all(|record| record.gtid != gtid);
     let missing = |title| html! { div.empty { h3 { (title) } p { (history::limits(&coverage)) } } };
+    // The title has the request's outcome, which is that of its last attempt.
+    let request_badge = match &last_retry {
+        Some(last) => history::status_badge(
+            history::status(cluster, last.gtid).await.ok().as_ref(),
+            Some(last),
+        ),
+        None => history::status_badge(status, record),
+    };
+    let is_retried = last_retry.is_some();
     let body = html! {
-        @if let Err(error) = &current { (failure("the transaction's current state", error)) }
+        @if let Some(last) = &last_retry { (retry_notice(last, &request_badge)) }
+        (failures)
         @if records.len() > 1 {
             (notice(Tone::Warning, &html! {
                 strong { "Several identities reported on this transaction" }
@@ -114,18 +179,18 @@ async fn details(console: &ConsoleState, cluster: &ClusterView, gtid: Gtid) -> R
         @for warning in messages.into_iter().filter_map(story::warning) { (warning) }
         @for (index, record) in records.iter().enumerate() {
             @let reporter = record.reporter.as_ref().map_or("", |reporter| reporter.as_str());
-            (explanation(status, Some(record), &lock_waits(&attempts, gtid, &blockers)))
+            (explanation(status, Some(record), is_retried, &lock_waits(&attempts, gtid, &blockers)))
             section.card id={ "facts-" (index) } { (facts(gtid, status, Some(record))) }
             (card(&format!("timeline-{index}"), "Timeline", reporter, &timeline::spans(record, &own_events)))
         }
         @if records.is_empty() {
-            (explanation(status, None, &html! {}))
+            (explanation(status, None, is_retried, &html! {}))
             section.card id="facts" { (facts(gtid, status, None)) }
             @if status != Some(&TransactionStatus::Undecided) {
                 (card("timeline", "Timeline", "", &html! { (missing("This transaction is not in the history")) (own_events) }))
             }
         }
-        @if record.is_none_or(|record| !record.is_decided) { (history::gaps(&coverage, gtid.began_at()..=gtid.began_at())) }
+        @if record.is_none_or(|record| !record.is_decided) { (gaps) }
         (story::cards(console, &stories, &attempts, outcome == Some(Outcome::Committed)).await)
         @if attempts.iter().any(|attempt| attempt.gtid != gtid) {
             (card("attempts", "Attempts", "Each attempt is a transaction of its own", &timeline::attempts(&attempts, gtid)))
@@ -136,11 +201,26 @@ async fn details(console: &ConsoleState, cluster: &ClusterView, gtid: Gtid) -> R
         (progress)
     };
     let badges = html! {
-        (history::status_badge(status, record))
+        (request_badge)
         @for flag in flags { (flag) }
     };
-    let labels = record.map_or_else(Vec::new, |record| record.labels().to_vec());
+    let labels = record
+        .or(last_retry.as_ref())
+        .map_or_else(Vec::new, |record| record.labels().to_vec());
     Ok(Details { labels, badges, body })
+}
+
+/// Tells the reader of an earlier attempt's page how the request has ended.
+fn retry_notice(last: &HistoryRecord, request_badge: &Html) -> Html {
+    let body = html! {
+        strong { "The request was retried" }
+        p {
+            a href={ "/transactions/" (last.gtid.to_string()) } { "Its last attempt" } ": " (request_badge)
+            @if let Some(cause) = &last.cause { " " (abort_line(cause, Some(last))) }
+        }
+        p.muted { "This page shows an earlier attempt, and the steps of all attempts." }
+    };
+    html! { div id="retried" { (notice(Tone::Accent, &body)) } }
 }
 
 /// Names each blocker of the request once, with the latest attempt that it blocked.
@@ -200,6 +280,7 @@ fn deadlock(record: &HistoryRecord) -> Option<Html> {
 fn explanation(
     status: Option<&TransactionStatus>,
     record: Option<&HistoryRecord>,
+    is_retried: bool,
     lock_waits: &Html,
 ) -> Html {
     let reason = record
@@ -207,9 +288,9 @@ fn explanation(
         .map_or("", |report| report.abort_reason.as_str());
     html! {
         @if let Some(cause) = history::abort_cause(status, record) {
-            @let (title, message) = history::abort_summary(cause, record);
-            (notice(Tone::Critical, &html! {
-                strong { (title) }
+            @let (title, message) = abort_summary(cause, record);
+            (notice(if is_retried { Tone::Neutral } else { Tone::Critical }, &html! {
+                strong { (title) @if is_retried { " (in this attempt)" } }
                 @if !message.is_empty() { p { (message) } }
                 @if !message.contains(reason) { p.muted { "The initiator reported: " (reason) } }
             }))
@@ -339,55 +420,4 @@ pub(super) fn waiting_reason(cluster: &ClusterView, branch: &BranchStatus) -> Op
         )),
         CompletionStatus::Acknowledged | CompletionStatus::Settled => None,
     }
-}
-
-async fn undecided(
-    cluster: &ClusterView,
-    flags: &ConnectionFlags,
-    gtid: Gtid,
-    record: Option<&HistoryRecord>,
-) -> Result<Html, String> {
-    // The list is in gtid order, which is the order of the begin.
-    let earlier = Gtid::new(gtid.began_at().minus(1), [0xff; 10]);
-    let page = history::in_doubt(cluster, Some(earlier), IN_DOUBT_SEARCH_COUNT).await?;
-    let state = page
-        .transactions
-        .iter()
-        .find(|one| one.gtid == gtid)
-        .map(|one| &one.state);
-    let waiting: Vec<_> = match state {
-        Some(InDoubtState::Undecided { branches, .. } | InDoubtState::Held { branches, .. }) => branches
-            .iter()
-            .map(|branch| branch.resource.name_or_id())
-            .collect(),
-        _ => Vec::new(),
-    };
-    let body = html! {
-        div.actions {
-            @match record {
-                Some(record) if history::is_running(record) => { p { "The transaction is still running." } }
-                Some(record) => { p {
-                    "It last reported its progress at " (time(record.recorded_at)) ", so its initiator has probably stopped. "
-                    "In that case, its branches roll back and its steps are cancelled, even if no outcome is ever recorded."
-                } }
-                None if waiting.is_empty() => { p { "The transaction may still be running, or it never reached the coordinator." } }
-                None => {}
-            }
-            @if !waiting.is_empty() {
-                p { "Prepared branches are waiting for the outcome in " strong { (waiting.join(", ")) } "." }
-            }
-            @if page.restore.is_some() || matches!(state, Some(InDoubtState::Held { .. })) {
-                (action(
-                    "The cluster or a database was restored, and may have lost a commit. Check before deciding.",
-                    &flags.complete("synod restore check"),
-                ))
-            } @else {
-                (action(
-                    "Aborts the transaction now. If it has committed meanwhile, it stays committed.",
-                    &flags.action("txn resolve", &gtid.to_string(), &[("abort", None)]),
-                ))
-            }
-        }
-    };
-    Ok(card("undecided", "No outcome yet", "", &body))
 }

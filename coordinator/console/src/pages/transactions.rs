@@ -7,22 +7,24 @@ use axum::extract::{Query, State};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use futures::future::join_all;
 use maud::{Html, html};
-use synod_proto::history::{HistoryFilter, HistoryRecord};
+use synod_proto::history::HistoryFilter;
 use synod_proto::ids::Gtid;
 use synod_proto::limits::MAX_PAGE_SIZE;
 use synod_proto::session::{InDoubtState, InDoubtTransaction, TransactionStatus};
 
 use super::history::{self, Blockers, link};
+use super::pager::{Pager, cut_to_page};
 use super::selection::{Filter, Selection};
 use super::transaction::waiting_reason;
 use super::{PAGE_SIZE, respond, timeline};
+use crate::causes::{ErrorPattern, abort_line};
 use crate::commands::{ConnectionFlags, action};
 use crate::health::Health;
 use crate::layout;
 use crate::outbox::is_overdue;
 use crate::poller::ClusterView;
 use crate::state::ConsoleState;
-use crate::store::{HistoryReader, LabelPattern, Search, StoreResult};
+use crate::store::{FoundRequest, HistoryReader, Search, StoreResult, TextPattern};
 use crate::story::MessageFlag;
 use crate::widgets::{
     Column, Row, Tone, badge, card, counted, failure, notice, prose, sentence, table, time,
@@ -30,8 +32,9 @@ use crate::widgets::{
 
 /// A page of the history.
 struct SearchResult {
-    /// For each row, the records of one transaction.
-    rows: Vec<Vec<HistoryRecord>>,
+    rows: Vec<FoundRequest>,
+    /// The cursor of the next page, if there is one.
+    next: Option<Gtid>,
     /// For each row, all attempts of its request.
     attempts: Vec<Vec<Gtid>>,
     blockers: Blockers,
@@ -42,25 +45,22 @@ struct SearchResult {
 pub(crate) async fn page(
     State(console): State<Arc<ConsoleState>>,
     Query(selection): Query<Selection>,
+    Query(pager): Query<Pager>,
 ) -> Response {
     let text = selection.text().to_owned();
-    let label = console
-        .read_history(move |reader| {
-            (!text.is_empty())
-                .then(|| reader.label_pattern(&text))
-                .transpose()
-        })
+    let pattern = console
+        .read_history(move |reader| (!text.is_empty()).then(|| reader.text_pattern(&text)).transpose())
         .await;
     // An order's id may be a UUID of the same version as a gtid.
-    if let (Ok(gtid), Ok(Some(LabelPattern::Prefix(_)))) = (selection.text().parse::<Gtid>(), &label) {
+    if let (Ok(gtid), Ok(Some(TextPattern::Partial(_)))) = (selection.text().parse::<Gtid>(), &pattern) {
         return Redirect::to(&format!("/transactions/{gtid}")).into_response();
     }
     let cluster = console.poller.cluster().await;
     let results = match selection.filter {
-        Filter::InDoubt => in_doubt(&cluster, &console.flags, &selection)
+        Filter::InDoubt => in_doubt(&cluster, &console.flags, &pager)
             .await
             .map(|results| (results, html! {})),
-        _ => async { recorded(&console, &cluster, &selection, label?).await }.await,
+        _ => async { recorded(&console, &cluster, &selection, &pager, pattern?).await }.await,
     };
     let body = html! {
         (selection.toolbar())
@@ -95,11 +95,12 @@ async fn needing_attention(cluster: &ClusterView) -> Result<BTreeSet<Gtid>, Stri
 
 impl SearchResult {
     fn read(reader: &HistoryReader, search: &Search) -> StoreResult<Self> {
-        let rows = reader.search(search, PAGE_SIZE as usize)?;
+        let mut rows = reader.search(search, PAGE_SIZE as usize + 1)?;
+        let next = cut_to_page(&mut rows).map(|last| last.matched.gtid);
         let mut attempts = Vec::new();
-        for records in &rows {
+        for row in &rows {
             attempts.push(Vec::from_iter(
-                reader.attempts(records[0].gtid)?.iter().map(|one| one.gtid),
+                reader.attempts(row.matched.gtid)?.iter().map(|one| one.gtid),
             ));
         }
         let mut unrecorded = Vec::new();
@@ -115,8 +116,9 @@ impl SearchResult {
         }
         unrecorded.truncate(PAGE_SIZE as usize);
         Ok(Self {
-            blockers: Blockers::of(reader, rows.iter().flatten())?,
+            blockers: Blockers::of(reader, rows.iter().flat_map(|row| &row.last))?,
             rows,
+            next,
             attempts,
             unrecorded,
         })
@@ -128,12 +130,17 @@ async fn recorded(
     console: &ConsoleState,
     cluster: &ClusterView,
     selection: &Selection,
-    label: Option<LabelPattern>,
+    pager: &Pager,
+    pattern: Option<TextPattern>,
 ) -> Result<(Html, Html), String> {
-    let label_remark = selection.explain(label.as_ref());
-    let (began_in, after) = (selection.period()?, selection.after());
+    let pattern_remark = selection.explain(pattern.as_ref());
+    let (began_in, after) = (selection.period()?, gtid_cursor(pager));
     let search = Search {
-        label,
+        with_message_error: match &pattern {
+            Some(TextPattern::Partial(text)) => cluster.outboxes.with_error(&ErrorPattern::new(text)),
+            _ => BTreeSet::new(),
+        },
+        text: pattern,
         filter: match selection.filter {
             Filter::Aborted => HistoryFilter::Aborted,
             Filter::Slow => HistoryFilter::Slow,
@@ -150,24 +157,21 @@ async fn recorded(
         .read_history(move |reader| SearchResult::read(reader, &search))
         .await?;
     let coverage = console.history.coverage();
-    let last = found
-        .rows
-        .get(PAGE_SIZE as usize - 1)
-        .map(|records| records[0].gtid);
     let period =
-        last.map_or(*began_in.start(), Gtid::began_at)..=after.map_or(*began_in.end(), Gtid::began_at);
+        found.next.map_or(*began_in.start(), Gtid::began_at)..=after.map_or(*began_in.end(), Gtid::began_at);
+    let links = pager.links(&selection.first_page(), found.next.map(|gtid| gtid.to_string()));
     let limits = history::limits(&coverage);
     let remarks = html! { (unrecorded(cluster, &found.unrecorded)) (history::gaps(&coverage, period)) };
     if found.rows.is_empty() {
         return Ok((
-            html! { div.empty { h3 { (selection.empty_title()) } p { (limits) } } },
+            html! { div.empty { (selection.explain_empty(after.is_none())) p { (limits) } } (links) },
             remarks,
         ));
     }
     // The history does not know whether a commit is still being delivered, or what was decided in a gap.
-    let statuses = join_all(found.rows.iter().map(async |records| match records[0].cause {
+    let statuses = join_all(found.rows.iter().map(async |row| match row.last[0].cause {
         Some(_) => None,
-        None => history::status(cluster, records[0].gtid).await.ok(),
+        None => history::status(cluster, row.last[0].gtid).await.ok(),
     }))
     .await;
     let rows = found
@@ -175,9 +179,9 @@ async fn recorded(
         .iter()
         .zip(statuses)
         .zip(&found.attempts)
-        .map(|((records, status), attempts)| {
+        .map(|((request, status), attempts)| {
             recorded_row(
-                records,
+                request,
                 status.as_ref(),
                 &cluster.outboxes.flags_of(attempts),
                 &found.blockers,
@@ -191,11 +195,16 @@ async fn recorded(
         Column::Number("Began"),
     ];
     let results = html! {
-        (label_remark)
+        (pattern_remark)
         (table(columns, rows))
-        p.footnote { @if let Some(last) = last { (selection.next_page(last)) " · " } (limits) }
+        (links)
+        p.footnote { (limits) }
     };
     Ok((results, remarks))
+}
+
+fn gtid_cursor(pager: &Pager) -> Option<Gtid> {
+    pager.cursor()?.parse().ok()
 }
 
 fn unrecorded(cluster: &ClusterView, gtids: &[Gtid]) -> Html {
@@ -218,14 +227,14 @@ fn unrecorded(cluster: &ClusterView, gtids: &[Gtid]) -> Html {
     } }
 }
 
-/// There is one record for each identity that has reported on the transaction.
+/// Renders a request as its last attempt, whose `status` this is.
 fn recorded_row(
-    records: &[HistoryRecord],
+    FoundRequest { matched, last }: &FoundRequest,
     status: Option<&TransactionStatus>,
     flags: &BTreeSet<MessageFlag>,
     blockers: &Blockers,
 ) -> Row<5> {
-    let record = &records[0];
+    let record = &last[0];
     let gtid = record.gtid;
     let has_current_timeline = record.has_final_report() || history::is_running(record);
     let attempt = record.report.as_ref().map_or(1, |report| report.attempt);
@@ -247,24 +256,28 @@ fn recorded_row(
         ],
         detail: html! {
             @if let Some(cause) = history::abort_cause(status, Some(record)) {
-                p.muted { (history::abort_line(cause, Some(record))) }
+                p.muted { (abort_line(cause, Some(record))) }
             } @else if let Some(bottleneck) = timeline::bottleneck(record).filter(|_| has_current_timeline && record.lock_waits.is_empty()) {
                 p.muted { (bottleneck) }
             }
             @if let Some(wait) = record.lock_waits.last() { p.muted { (blockers.explain(record, wait)) } }
-            @if records.len() > 1 {
+            @if matched.gtid != gtid {
+                p.muted {
+                    "Found by " a href={ "/transactions/" (matched.gtid.to_string()) } { "an earlier attempt" }
+                    @if matched.labels() != record.labels() { " " (history::labels(matched.labels())) }
+                    @if let Some(cause) = &matched.cause { ". " (abort_line(cause, Some(matched))) }
+                }
+            }
+            @if last.len() > 1 {
                 p.muted { "Several identities reported on this transaction, and this row shows only one report." }
             }
         },
     }
 }
 
-async fn in_doubt(
-    cluster: &ClusterView,
-    flags: &ConnectionFlags,
-    selection: &Selection,
-) -> Result<Html, String> {
-    let page = history::in_doubt(cluster, selection.after(), PAGE_SIZE).await?;
+async fn in_doubt(cluster: &ClusterView, flags: &ConnectionFlags, pager: &Pager) -> Result<Html, String> {
+    let first_page = "/transactions?filter=in-doubt";
+    let page = history::in_doubt(cluster, gtid_cursor(pager), PAGE_SIZE).await?;
     let limits = html! {
         "An undecided transaction is listed only if one of its branches has inquired since this leader took over at "
         (time(page.inquiries_since)) "."
@@ -274,10 +287,15 @@ async fn in_doubt(
     };
     let Some(last) = page.transactions.last() else {
         return Ok(html! {
-            div.empty { h3 { "Nothing is in doubt" } p { "Every database has acknowledged its commits. " (limits) } }
+            div.empty { @match pager.cursor() {
+                Some(_) => { h3 { "No more transactions" } }
+                None => { h3 { "Nothing is in doubt" } p { "Every database has acknowledged its commits. " (limits) } }
+            } }
+            (pager.links(first_page, None))
         });
     };
-    let next = history::in_doubt(cluster, Some(last.gtid), 1).await?;
+    let rest = history::in_doubt(cluster, Some(last.gtid), 1).await?;
+    let next = (!rest.transactions.is_empty()).then(|| last.gtid.to_string());
     let columns = [
         Column::Short("Transaction"),
         Column::Short("State"),
@@ -286,7 +304,8 @@ async fn in_doubt(
     ];
     Ok(html! {
         (table(columns, page.transactions.iter().map(|transaction| in_doubt_row(cluster, flags, transaction))))
-        p.footnote { @if !next.transactions.is_empty() { (selection.next_page(last.gtid)) " · " } (limits) }
+        (pager.links(first_page, next))
+        p.footnote { (limits) }
     })
 }
 

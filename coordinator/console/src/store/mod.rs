@@ -29,7 +29,7 @@ use synod_proto::history::{HistoryEvent, HistoryFilter, HistoryPage, HistoryReco
 use synod_proto::ids::{ClusterId, Gtid, UnixMillis};
 use synod_proto::{codec, v1};
 
-pub(crate) use search::{LabelPattern, Search};
+pub(crate) use search::{FoundRequest, MAX_ERROR_SCAN, Search, TextPattern};
 
 type IndexKey = (&'static str, &'static str, u128);
 
@@ -62,6 +62,9 @@ const MAX_DELETIONS_PER_WRITE: usize = 2_000;
 
 /// Beyond this number, the oldest gaps are merged.
 const MAX_GAPS: usize = 256;
+
+/// The term under which the index has the aborts.
+const ABORTED_TERM: &str = "aborted";
 
 /// A label's trimmed value, and its key. Without a key, it is a filter's name, or the gtid of the previous attempt.
 type Term = (String, String);
@@ -362,20 +365,32 @@ impl HistoryReader {
     /// Returns a transaction's records, of which there is one for each reporter.
     pub(crate) fn get(&self, gtid: Gtid) -> StoreResult<Vec<HistoryRecord>> {
         let mut records = self.row(key_of(gtid))?.records;
-        let previous = gtid.to_string();
-        for entry in self
-            .index
-            .range((&*previous, "", 0)..=(&*previous, "", u128::MAX))?
-            .take(MAX_ATTEMPTS)
-        {
-            let later = self.row(entry?.0.value().2)?.records;
-            for next in later.iter().filter(|next| next.previous() == Some(gtid)) {
-                records
-                    .iter_mut()
-                    .for_each(|record| record.link_to(next.gtid, next.reporter.as_ref()));
+        for next in self.successors(gtid)? {
+            for record in &mut records {
+                record.link_to(next.gtid, next.reporter.as_ref());
             }
         }
         Ok(records)
+    }
+
+    /// Returns the records of each later attempt of a transaction's request, oldest first. A link counts only if all reporters
+    /// have it, so that a forger cannot put its own outcome in the place of the initiator's.
+    pub(crate) fn retries(&self, gtid: Gtid) -> StoreResult<Vec<Vec<HistoryRecord>>> {
+        let agreed_next = |records: &[HistoryRecord]| {
+            let next = records.first()?.next;
+            next.filter(|_| records.iter().all(|record| record.next == next))
+        };
+        let mut next = match &self.get(gtid)?[..] {
+            [] => self.successors(gtid)?.first().map(|record| record.gtid),
+            records => agreed_next(records),
+        };
+        let (mut retries, mut seen) = (Vec::new(), BTreeSet::from([gtid]));
+        while let Some(retry) = next.filter(|retry| seen.len() <= MAX_ATTEMPTS && seen.insert(*retry)) {
+            let records = self.get(retry)?;
+            next = agreed_next(&records);
+            retries.push(records);
+        }
+        Ok(retries)
     }
 
     /// Returns the records of a transaction and of its request's other attempts, oldest first.
@@ -403,6 +418,20 @@ impl HistoryReader {
     /// Returns a transaction's events, which it may have without a record.
     pub(crate) fn events(&self, gtid: Gtid) -> StoreResult<Vec<HistoryEvent>> {
         Ok(self.row(key_of(gtid))?.events)
+    }
+
+    /// Returns the records that name a transaction as their previous attempt.
+    fn successors(&self, gtid: Gtid) -> StoreResult<Vec<HistoryRecord>> {
+        let previous = gtid.to_string();
+        let entries = self
+            .index
+            .range((&*previous, "", 0)..=(&*previous, "", u128::MAX))?;
+        let mut records = Vec::new();
+        for entry in entries.take(MAX_ATTEMPTS) {
+            records.extend(self.row(entry?.0.value().2)?.records);
+        }
+        records.retain(|record| record.previous() == Some(gtid));
+        Ok(records)
     }
 
     fn row(&self, key: u128) -> StoreResult<HistoryPage> {
@@ -442,7 +471,7 @@ fn terms_of(records: &[HistoryRecord]) -> BTreeSet<Term> {
 fn filter_term(filter: HistoryFilter) -> Option<Term> {
     match filter {
         HistoryFilter::All => None,
-        HistoryFilter::Aborted => Some(("aborted".to_owned(), String::new())),
+        HistoryFilter::Aborted => Some((ABORTED_TERM.to_owned(), String::new())),
         HistoryFilter::Slow => Some(("slow".to_owned(), String::new())),
     }
 }

@@ -79,7 +79,8 @@ fn search(store: &HistoryStore, text: &str, filter: HistoryFilter) -> Vec<u64> {
 
 fn by_text(store: &HistoryStore, text: &str) -> Search {
     Search {
-        label: (!text.is_empty()).then(|| store.reader().unwrap().label_pattern(text).unwrap()),
+        text: (!text.is_empty()).then(|| store.reader().unwrap().text_pattern(text).unwrap()),
+        with_message_error: BTreeSet::new(),
         filter: HistoryFilter::All,
         among: None,
         began_in: UnixMillis(0)..=UnixMillis(u64::MAX),
@@ -87,14 +88,14 @@ fn by_text(store: &HistoryStore, text: &str) -> Search {
     }
 }
 
-/// Pages through a search, and returns the times of the gtids.
+/// Pages through a search, and returns the times of the requests' last attempts.
 fn run(store: &HistoryStore, mut search: Search) -> Vec<u64> {
     let mut found = Vec::new();
     loop {
         let page = store.reader().unwrap().search(&search, 2).unwrap();
-        found.extend(page.iter().map(|records| records[0].gtid.began_at().0));
+        found.extend(page.iter().map(|request| request.last[0].gtid.began_at().0));
         match page.last() {
-            Some(last) => search.after = Some(last[0].gtid),
+            Some(last) => search.after = Some(last.matched.gtid),
             None => return found,
         }
     }
@@ -125,14 +126,16 @@ fn search_combines_a_label_or_a_value_with_a_filter() {
         ("7*", HistoryFilter::All, &[5, 3, 2, 1]),
         ("order=7*", HistoryFilter::All, &[5, 2, 1]),
         ("order=", HistoryFilter::Aborted, &[1]),
-        ("abo", HistoryFilter::All, &[4]),
+        ("order=abo", HistoryFilter::All, &[4]),
+        ("abo", HistoryFilter::All, &[6, 4, 3, 1]),
+        ("Initiator  aborted: NO", HistoryFilter::All, &[6, 3, 1]),
     ] {
         assert_eq!(search(&store, text, filter), expected, "{text} {filter:?}");
     }
 }
 
 #[test]
-fn time_range_and_list_of_gtids_hide_no_attempt_behind_one_that_they_exclude() {
+fn time_range_and_list_of_gtids_find_a_request_by_an_earlier_attempt() {
     let store = HistoryStore::in_memory();
     let records = vec![
         commit(1, &["order=6"]),
@@ -150,7 +153,7 @@ fn time_range_and_list_of_gtids_hide_no_attempt_behind_one_that_they_exclude() {
                     ..by_text(&store, text)
                 }
             ),
-            [2]
+            [3]
         );
         let among = Some(BTreeSet::from([gtid(2), gtid(9)]));
         assert_eq!(
@@ -161,7 +164,7 @@ fn time_range_and_list_of_gtids_hide_no_attempt_behind_one_that_they_exclude() {
                     ..by_text(&store, text)
                 }
             ),
-            [2]
+            [3]
         );
     }
 }
@@ -201,8 +204,8 @@ fn attempts_are_one_row_in_any_order_of_arrival_and_a_forger_hides_none() {
     ];
     append(&store, 1, records, 10);
     assert_eq!(search(&store, "order=7", HistoryFilter::All), [4, 3]);
-    assert_eq!(search(&store, "order=7", HistoryFilter::Aborted), [4, 2]);
-    assert_eq!(search(&store, "only=first", HistoryFilter::All), [1]);
+    assert_eq!(search(&store, "order=7", HistoryFilter::Aborted), [4]);
+    assert_eq!(search(&store, "only=first", HistoryFilter::All), [3]);
     for unix_ms in 1..=3 {
         let attempts = store.reader().unwrap().attempts(gtid(unix_ms)).unwrap();
         assert_eq!(
@@ -210,6 +213,35 @@ fn attempts_are_one_row_in_any_order_of_arrival_and_a_forger_hides_none() {
             [1, 2, 3].map(gtid)
         );
     }
+}
+
+#[test]
+fn request_is_listed_once_if_only_some_of_its_attempts_match() {
+    let store = HistoryStore::in_memory();
+    let records = vec![
+        abort(1, &["node=a"]),
+        retry(1, abort(2, &["node=b"])),
+        retry(2, abort(3, &["node=a"])),
+        retry(3, abort(4, &["node=b"])),
+    ];
+    append(&store, 1, records, 10);
+    assert_eq!(search(&store, "node=a", HistoryFilter::Aborted), [4]);
+}
+
+#[test]
+fn forged_retry_does_not_replace_the_outcome_of_a_request() {
+    let store = HistoryStore::in_memory();
+    let forged = |record| HistoryRecord {
+        reporter: Some("forger".parse().unwrap()),
+        ..record
+    };
+    let records = vec![
+        forged(abort(1, &[])),
+        abort(1, &["order=7"]),
+        forged(retry(1, commit(2, &[]))),
+    ];
+    append(&store, 1, records, 10);
+    assert_eq!(search(&store, "order=7", HistoryFilter::Aborted), [1]);
 }
 
 #[test]

@@ -25,8 +25,10 @@ pub struct Story<'a> {
     pub steps: Vec<StepStory<'a>>,
     /// The messages that are not confirms or cancels.
     pub messages: Vec<MessageStory<'a>>,
-    /// Why the above may be incomplete.
-    pub notes: Vec<String>,
+    /// The databases that are missing from the above, each with its error.
+    pub(crate) unreadable: Vec<(&'a OutboxSource, String)>,
+    /// The other reasons why the above may be incomplete.
+    pub(crate) limits: Vec<String>,
 }
 
 /// One execution of a step.
@@ -101,18 +103,31 @@ impl<'a> Story<'a> {
     ) -> Vec<(Gtid, Self)> {
         let record = attempts.iter().find(|record| record.gtid == gtid);
         let outcome = outcome.or(record.and_then(HistoryRecord::outcome));
-        let mut stories = vec![(gtid, Self::read(sources, (gtid, outcome), record, events).await)];
+        let mut sources = Vec::from_iter(sources);
+        let mut stories = vec![(
+            gtid,
+            Self::read(&mut sources, (gtid, outcome), record, events).await,
+        )];
         for other in attempts.iter().rev().filter(|other| other.gtid != gtid) {
             if other
                 .timeline()
                 .is_some_and(|timeline| timeline.tries().next().is_some())
             {
-                let mut story = Self::read(sources, (other.gtid, other.outcome()), Some(other), events).await;
-                story.notes.clear();
+                let mut story =
+                    Self::read(&mut sources, (other.gtid, other.outcome()), Some(other), events).await;
+                story.limits.clear();
                 stories.push((other.gtid, story));
             }
         }
         stories
+    }
+
+    /// Returns all reasons why the story may be incomplete.
+    pub fn notes(&self) -> impl Iterator<Item = String> {
+        let unreadable = self.unreadable.iter();
+        let errors =
+            unreadable.map(|(source, error)| format!("cannot read the database {}: {error}", source.name));
+        errors.chain(self.limits.iter().cloned())
     }
 
     /// Returns all messages, including those of steps.
@@ -129,8 +144,9 @@ impl<'a> Story<'a> {
         steps.chain(self.messages.iter().filter_map(MessageStory::flag))
     }
 
+    /// Removes the sources that cannot be read, so that the request's other attempts do not wait for them again.
     async fn read(
-        sources: &'a [OutboxSource],
+        sources: &mut Vec<&'a OutboxSource>,
         (gtid, outcome): (Gtid, Option<Outcome>),
         record: Option<&'a HistoryRecord>,
         events: &[HistoryEvent],
@@ -138,23 +154,25 @@ impl<'a> Story<'a> {
         let mut story = Self::default();
         let mut databases = Vec::new();
         let results = join_all(sources.iter().map(|source| DatabaseStory::read(source, gtid))).await;
-        for (OutboxSource { name, .. }, result) in sources.iter().zip(results) {
-            match &result {
-                Ok(database) if database.is_complete => {}
-                Ok(_) => story
-                    .notes
-                    .push(format!("the database {name} may have more messages")),
-                Err(error) => story
-                    .notes
-                    .push(format!("cannot read the database {name}: {error}")),
+        for (source, result) in std::mem::take(sources).into_iter().zip(results) {
+            match result {
+                Ok(database) => {
+                    if !database.is_complete {
+                        story
+                            .limits
+                            .push(format!("the database {} may have more messages", source.name));
+                    }
+                    databases.push(database);
+                    sources.push(source);
+                }
+                Err(error) => story.unreadable.push((source, error)),
             }
-            databases.extend(result);
         }
         let known = record.iter().flat_map(|record| &record.databases);
         let unread = known.filter(|one| databases.iter().all(|read| read.resource != one.id));
         let unread = Vec::from_iter(unread.map(|one| one.name_or_id()));
-        if !unread.is_empty() && story.notes.is_empty() {
-            story.notes.push(format!(
+        if !unread.is_empty() && story.notes().next().is_none() {
+            story.limits.push(format!(
                 "the undelivered messages in {} are unknown; name each database with `--database` or `--service`",
                 unread.join(", ")
             ));
@@ -180,7 +198,7 @@ impl<'a> Story<'a> {
     ) {
         let delivered = Vec::from_iter(events.filter_map(MessageStory::delivered));
         if delivered.len() >= MAX_SIMILAR_EVENTS {
-            self.notes.push(format!(
+            self.limits.push(format!(
                 "the history keeps only {MAX_SIMILAR_EVENTS} deliveries from each database"
             ));
         }
