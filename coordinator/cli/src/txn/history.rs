@@ -8,9 +8,11 @@ use crate::output::{Listing, age, join, now_unix_ms, printable, table};
 use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;
+use synod_console::text::TRUNCATED_LABEL_WARNING;
+use synod_coordinator::stderr;
 use synod_proto::history::{
     Blocker, HistoryCoverage, HistoryEvent, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label,
-    LockWait, NO_REPORT, TimelineSpan,
+    LockWait, MAX_ATTEMPTS, NO_REPORT, TimelineSpan,
 };
 use synod_proto::ids::{Gtid, UnixMillis};
 use synod_proto::session::Outcome;
@@ -93,9 +95,12 @@ pub(super) fn list(
             after,
             max_count,
         };
-        let page = query(search, client_args).await?;
+        let mut page = query(search, client_args).await?;
         coverage = page.coverage;
         let next = page.records.last().map(|last| Some(last.gtid));
+        // A later attempt would be listed instead if it had aborted too.
+        page.records
+            .retain(|record| filter != HistoryFilter::Aborted || record.next.is_none());
         Ok((page.records, next))
     };
     let listed = client::block_on(Listing::collect(count, after, page))?;
@@ -105,6 +110,9 @@ pub(super) fn list(
         true => format!("no transaction in the history matches: {note}\n"),
         false => render_list(&listed.rows, now_unix_ms),
     };
+    if !listed.rows.is_empty() && labels.iter().any(Label::is_truncated) {
+        stderr::write_line(&format!("synod: warning: {TRUNCATED_LABEL_WARNING}"));
+    }
     let rows: Vec<_> = listed.rows.iter().cloned().map(HistoryRow::from).collect();
     let found = json!({ "transactions": rows, "history_note": format!("the history is incomplete: {note}") });
     listed.show(client_args.json, found, &text, |last| Some(last.gtid.to_string()))
@@ -167,6 +175,20 @@ impl Attempts {
         self.records.iter().cloned().map(HistoryRow::from).collect()
     }
 
+    /// Returns the line that gives the request's outcome, if this transaction is not its last attempt.
+    pub(super) fn render_retry(&self, gtid: Gtid) -> String {
+        let find = |gtid| self.records.iter().find(|record| record.gtid == gtid);
+        let chain = std::iter::successors(find(gtid), |record| find(record.next?));
+        let last = chain.take(MAX_ATTEMPTS).skip(1).last();
+        last.map_or_else(String::new, |last| {
+            format!(
+                "retried: the request's last attempt is {}: {}\n",
+                last.gtid,
+                status(last)
+            )
+        })
+    }
+
     pub(super) fn render(&self, now_unix_ms: u64) -> String {
         let mut text = String::new();
         if let Some(last) = self.records.last().filter(|last| last.previous().is_some()) {
@@ -196,7 +218,9 @@ fn render_list(records: &[HistoryRecord], now_unix_ms: u64) -> String {
         let cause = record.cause.as_ref();
         vec![
             record.gtid.to_string(),
-            status(record),
+            record
+                .next
+                .map_or_else(|| status(record), |_| "retried".to_owned()),
             age(now_unix_ms, record.gtid.began_at().0),
             attempt(record),
             took,

@@ -281,8 +281,11 @@ fn get(gtid: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<Exi
         TransactionStatus::Aborted(_) if let Some(known) = record.and_then(|record| record.cause.clone()) => {
             transaction.cause = Some(cause(known));
         }
-        // It is in the history only once it is slow.
-        TransactionStatus::Undecided if record.is_none() => attempts.note = None,
+        // The coordinator reports any recent id as undecided, and the history has a transaction only once it is slow.
+        TransactionStatus::Undecided if record.is_none() => {
+            let note = "no report on this id is known: its transaction may have just begun, or may not exist";
+            attempts.note = Some(note.to_owned());
+        }
         _ => {}
     }
     let mut found = json!(transaction);
@@ -291,7 +294,8 @@ fn get(gtid: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<Exi
     found["story_notes"] = json!(story.notes);
     found["attempts"] = json!(attempts.rows());
     found["history_note"] = json!(attempts.note);
-    let text = render_outcome_details(&transaction, root_cause)
+    let text = attempts.render_retry(gtid)
+        + &render_outcome_details(&transaction, root_cause)
         + &story.render_headline()
         + &render_branches(&transaction)
         + &story.render()
