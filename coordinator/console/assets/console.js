@@ -1,4 +1,4 @@
-// Live refresh and the copy buttons. Every page also works without this script.
+// Live refresh, the copy buttons and the search's shortcut. Every page also works without this script.
 
 const live = document.getElementById('live');
 let isPaused = false;
@@ -81,9 +81,15 @@ document.addEventListener('click', async ({ target }) => {
 
 document.addEventListener('keydown', (event) => {
   const search = document.getElementById('search');
-  if (event.key !== '/' || !search || event.target === search) return;
+  const isShortcut = event.key === '/' && !event.ctrlKey && !event.metaKey && !event.altKey;
+  if (!isShortcut || !search || event.target.matches('input')) return;
   event.preventDefault();
   search.focus();
+});
+
+// After Back, a browser restores what was typed before the user left, but the results are those of the page's address.
+addEventListener('pageshow', ({ persisted }) => {
+  if (persisted) for (const form of document.forms) form.reset();
 });
 
 // Only the browser knows the user's time zone.

@@ -28,6 +28,7 @@ async fn console_shows_every_page_and_follows_a_failover() {
     every_page_renders(&browser, &shop).await;
     keyboard_reaches_pages_and_commands(&browser, &shop).await;
     refresh_keeps_focus_and_typed_text(&browser, &shop).await;
+    form_shows_only_what_is_applied(&browser, &shop).await;
     open_page_follows_a_failover(&browser, &mut shop).await;
     assert_eq!(browser.take_errors().await, [""; 0]);
 
@@ -92,7 +93,8 @@ async fn every_page_renders(browser: &Browser, shop: &Shop) {
         format!("order={MARKUP}"),
         format!("the card {MARKUP} was declined"),
     );
-    let pages: [(&str, &str, &[&str]); 15] = [
+    let long_label = format!("/transactions?search={}", "a".repeat(200));
+    let pages: [(&str, &str, &[&str]); 17] = [
         ("overview", "/", &["has 1 dead letter", "ledger<i>"]),
         ("transactions", "/transactions", &["order=o-16", &label]),
         ("aborted", "/transactions?filter=aborted", &[&declined]),
@@ -125,7 +127,17 @@ async fn every_page_renders(browser: &Browser, shop: &Shop) {
         (
             "transaction-retried",
             &retried,
-            &["Attempt 1 aborted", &format!("the price of {MARKUP} changed")],
+            &[
+                "The request was retried",
+                "Attempt 1 aborted",
+                &format!("the price of {MARKUP} changed"),
+            ],
+        ),
+        ("truncated-label", &long_label, &["Only the beginning matches"]),
+        (
+            "transaction-unknown",
+            "/transactions/01932f5e-7a3b-7000-8000-000000000001",
+            &["No transaction with this id is known"],
         ),
         ("transaction-slow", &slow, &["This transaction was slow", "stock"]),
         ("transaction-aborted", &aborted, &[&declined, &label, "ledger<i>"]),
@@ -150,7 +162,8 @@ async fn every_page_renders(browser: &Browser, shop: &Shop) {
             .evaluate("document.querySelectorAll('details').forEach((one) => one.open = true)")
             .await;
         for (variant, width, scheme) in [
-            ("narrow", 360, "light"),
+            ("narrowest", 360, "light"),
+            ("narrow", 390, "light"),
             ("dark", 1280, "dark"),
             ("light", 1280, "light"),
         ] {
@@ -160,11 +173,14 @@ async fn every_page_renders(browser: &Browser, shop: &Shop) {
                 "{
                     width: document.documentElement.scrollWidth,
                     isDark: getComputedStyle(document.body).backgroundColor.match(/\\d+/)[0] < 128,
+                    cut: [...document.querySelectorAll('main *:not(input)')]
+                        .filter((one) => one.clientWidth > 0 && one.scrollWidth > one.clientWidth + 1)
+                        .map((one) => one.outerHTML),
                     injectedCount: document.querySelectorAll('i').length,
                     origins: [...new Set(performance.getEntriesByType('resource').map((one) => new URL(one.name).origin))],
                 }",
             );
-            let expected = json!({ "width": width, "isDark": scheme == "dark", "injectedCount": 0, "origins": [format!("http://{}", shop.url.address)] });
+            let expected = json!({ "width": width, "isDark": scheme == "dark", "cut": [], "injectedCount": 0, "origins": [format!("http://{}", shop.url.address)] });
             assert_eq!(observed.await, expected, "{name}-{variant}");
         }
         assert_eq!(browser.take_errors().await, [""; 0], "{name}");
@@ -214,6 +230,30 @@ async fn refresh_keeps_focus_and_typed_text(browser: &Browser, shop: &Shop) {
     browser.press("o").await;
     let focused = browser.evaluate("[document.activeElement.id, document.activeElement.value]");
     assert_eq!(focused.await, json!(["search", "order=o"]));
+}
+
+async fn form_shows_only_what_is_applied(browser: &Browser, shop: &Shop) {
+    let fields = "['search', 'from', 'to'].map((name) => document.forms[0][name].value).join('|')";
+    browser
+        .open(&shop.url.page("/transactions?from=2020-01-01"))
+        .await;
+    assert_eq!(browser.evaluate(fields).await, "|2020-01-01T00:00|");
+
+    browser.click("[name=to]").await;
+    browser.press("/").await;
+    assert_eq!(browser.evaluate("document.activeElement.name").await, "to");
+
+    browser
+        .evaluate("document.forms[0].to.value = '2021-01-01T00:00'")
+        .await;
+    browser.click("#search").await;
+    browser.press(&format!("o-17{ENTER}")).await;
+    browser.wait_for_text("The history has no such transaction").await;
+    browser.evaluate("history.back()").await;
+    browser.wait_for_text("order=o-16").await;
+    browser
+        .wait_for(&format!("{fields} === '|2020-01-01T00:00|'"))
+        .await;
 }
 
 async fn open_page_follows_a_failover(browser: &Browser, shop: &mut Shop) {

@@ -1,6 +1,6 @@
 //! A cluster and a console with something to show on every page.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use synod::locks::{Lease, LeaseOptions, Lock};
@@ -21,6 +21,7 @@ pub(crate) struct Shop {
     pub(crate) cluster: Cluster,
     pub(crate) console: ChildProcess,
     pub(crate) url: ConsoleUrl,
+    /// The first attempt of a request whose second one committed.
     pub(crate) retried: Gtid,
     pub(crate) slow: Gtid,
     pub(crate) aborted: Gtid,
@@ -52,21 +53,24 @@ impl Shop {
             participant.attach(open("stock.redb")).await.unwrap(),
             participant.attach(open("ledger<i>.redb")).await.unwrap(),
         ];
-        let is_first_attempt = AtomicBool::new(true);
+        let first_attempt = OnceLock::new();
         let retried =
             participant.transaction_with(RetryOptions::default().retry_if(|_, _| true), async |txn| {
                 order(&txn, &databases, "o-16", Duration::ZERO).await;
-                if is_first_attempt.swap(false, Ordering::Relaxed) {
+                if first_attempt.set(txn.gtid()).is_ok() {
                     return Err(BoxError::from(format!("the price of {MARKUP} changed")));
                 }
                 Ok(())
             });
-        let retried = retried.await.unwrap().1.gtid();
+        retried.await.unwrap();
+        let retried = *first_attempt.get().unwrap();
         let txn = participant.begin();
         order(&txn, &databases, "o-17", Duration::from_millis(1200)).await;
         let slow = txn.commit().await.unwrap().gtid();
         let txn = participant.begin();
         order(&txn, &databases, MARKUP, Duration::ZERO).await;
+        txn.label("customer", "3f2b8c1e-9d4a-4e6f-8a7b-5c0d1e2f3a4b");
+        txn.label("note", "a".repeat(200));
         let aborted = txn.gtid();
         txn.abort(&format!("the card {MARKUP} was declined"))
             .await
