@@ -240,3 +240,34 @@ fn service(address: &str, endpoints: &Endpoints) -> Result<OutboxSource, CliErro
         connector.connect_lazy(&endpoint),
     ))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::portable_file;
+
+    #[test]
+    fn command_names_a_url_file_only_if_it_works_in_another_shell() {
+        let absolute = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
+        for (argument, url, expected) in [
+            (
+                "@Cargo.toml",
+                "postgres://db/shop?sslmode=require",
+                Some(absolute),
+            ),
+            (
+                "@Cargo.toml",
+                "mysql://db/shop?ssl-ca=/etc/ca.crt",
+                Some(absolute),
+            ),
+            ("@Cargo.toml", "mysql://db/shop?ssl-ca=ca.crt", None),
+            ("@/dev/stdin", "postgres://db/shop", None),
+            ("postgres://db/shop", "postgres://db/shop", None),
+        ] {
+            assert_eq!(
+                portable_file(argument, url).as_deref(),
+                expected,
+                "{argument} {url}"
+            );
+        }
+    }
+}

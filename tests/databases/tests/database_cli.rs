@@ -11,7 +11,6 @@ use synod_conformance::PrivateServer;
 use synod_processes::bank::MoveRequest;
 use synod_processes::bank::bank_client::BankClient;
 use synod_processes::cluster::Cluster;
-use synod_processes::console::ConsoleProcess;
 use synod_processes::process::{ChildProcess, ReservedPort, command, run};
 use synod_processes::{STEP_TIMEOUT, eventually};
 use synod_snapshots::{transcript, without_numbers};
@@ -25,7 +24,7 @@ use crate::{CLUSTER_ID, branch};
 const NEXT: ClusterId = ClusterId([8; 16]);
 
 /// A deadline that no test reaches.
-const LONG: Duration = Duration::from_secs(240);
+pub(crate) const LONG: Duration = Duration::from_secs(240);
 
 /// Runs a script and returns the first column of its rows, which must be text.
 pub(crate) async fn sql(url: &str, script: &str) -> Vec<String> {
@@ -81,17 +80,17 @@ async fn rebind(url: &str, options: &[&str], code: i32) -> String {
 }
 
 /// A cluster, an initiator, and the only instance of a service.
-struct Deployment {
-    url: String,
-    cluster: Cluster,
-    initiator: Participant,
-    service: ChildProcess,
+pub(crate) struct Deployment {
+    pub(crate) url: String,
+    pub(crate) cluster: Cluster,
+    pub(crate) initiator: Participant,
+    pub(crate) service: ChildProcess,
     port: ReservedPort,
     _directory: TempDir,
 }
 
 impl Deployment {
-    async fn start(server: &PrivateServer) -> Self {
+    pub(crate) async fn start(server: &PrivateServer) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let url = create_database(server, &["ada", "bob"].map(String::from), 0).await;
         let mut cluster = Cluster::new("deploy", directory.path()).with_stable_leader();
@@ -111,7 +110,7 @@ impl Deployment {
     }
 
     /// Returns an undecided transaction whose branch in the service is prepared.
-    async fn deposit(&self, account: &str, deadline: Duration) -> Transaction {
+    pub(crate) async fn deposit(&self, account: &str, deadline: Duration) -> Transaction {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.port.address())).unwrap();
         let channel = endpoint.connect_lazy();
         // The service rejects calls until it has attached its database.
@@ -440,44 +439,4 @@ async fn postgres_with_tls_and_a_schema_is_recovered() {
         .await,
         [""; 0]
     );
-}
-
-#[tokio::test]
-async fn console_starts_during_a_database_outage_and_its_commands_work() {
-    let server = PrivateServer::postgres().unwrap();
-    let deployment = Deployment::start(&server).await;
-    let (cluster, url) = (&deployment.cluster, &deployment.url);
-    let committed = deployment.deposit("ada", LONG).await;
-    let undecided = deployment.deposit("bob", LONG).await;
-    let gtids = [committed.gtid(), undecided.gtid()];
-    server.kill().unwrap();
-    let console = ConsoleProcess::start(cluster, None, &["--database", url]).await;
-    committed.label("customer", "ada");
-    committed.commit().await.unwrap();
-    console
-        .wait_for_page("/transactions?search=customer%3Dada", &["Delivering"])
-        .await;
-    console
-        .wait_for_page("/outboxes", &["Cannot load the messages"])
-        .await;
-
-    for (gtid, result) in gtids
-        .iter()
-        .zip(["Settled by an operator", "An operator aborted"])
-    {
-        let path = format!("/transactions/{gtid}");
-        let page = console.wait_for_page(&path, &["synod txn resolve"]).await;
-        let (_, rest) = page.split_once("synod txn resolve").unwrap();
-        let (arguments, _) = rest.split_once("Copy").unwrap();
-        let mut resolve = command("synod");
-        resolve
-            .args(["txn", "resolve"])
-            .args(arguments.split_whitespace());
-        let output = run(resolve).await;
-        assert!(output.status.success(), "{arguments}: {output:?}");
-        console.wait_for_page(&path, &[result]).await;
-    }
-
-    server.start().unwrap();
-    console.wait_for_page("/outboxes", &["No queues"]).await;
 }

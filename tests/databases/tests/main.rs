@@ -8,6 +8,7 @@ mod bank;
 mod barrier;
 mod chaos;
 mod conformance;
+mod console;
 mod copies;
 mod database_cli;
 mod differential;

@@ -48,10 +48,11 @@ pub struct ConsoleProcess {
 }
 
 impl ConsoleProcess {
-    /// Starts a console with additional flags, and with the named certificate or without TLS.
+    /// Starts a console in the cluster's directory with additional flags, and with the named certificate or without TLS.
     pub async fn start(cluster: &Cluster, certificate: Option<&str>, flags: &[&str]) -> Self {
         let mut command = cluster.cli_command(certificate, &["console", "--port", "0"]);
         command.args(flags);
+        command.current_dir(cluster.directory());
         let mut process = ChildProcess::start("console", command, cluster.directory());
         Self {
             url: ConsoleUrl::read(&mut process).await,
@@ -61,6 +62,12 @@ impl ConsoleProcess {
 
     pub fn signal(&self, signal: Signal) {
         self.process.signal(signal);
+    }
+
+    /// Returns a page's markup, whatever its status.
+    pub async fn html(&self, path: &str) -> String {
+        let response = get(&self.url.address, &self.url.target(path)).await;
+        response.expect("the console responds").1
     }
 
     /// Waits until a page shows all of the phrases, and returns its text.
@@ -89,7 +96,20 @@ impl ConsoleProcess {
 }
 
 /// Replaces the tags of an HTML page with spaces, and collapses its whitespace.
-fn without_tags(page: &str) -> String {
+pub fn without_tags(page: &str) -> String {
     let texts = page.split('<').filter_map(|part| Some(part.split_once('>')?.1));
     Vec::from_iter(texts.flat_map(str::split_whitespace)).join(" ")
+}
+
+/// Returns each part of a page that lies between `start` and the next `end`.
+pub fn between<'a>(page: &'a str, start: &'a str, end: &'a str) -> impl Iterator<Item = &'a str> {
+    page.split(start)
+        .skip(1)
+        .filter_map(move |rest| Some(rest.split_once(end)?.0))
+}
+
+/// Decodes the entities that the console writes.
+pub fn unescape(text: &str) -> String {
+    let text = text.replace("&lt;", "<").replace("&gt;", ">");
+    text.replace("&quot;", "\"").replace("&amp;", "&")
 }
