@@ -218,10 +218,12 @@ func (s *session) removeObstacle(id string) (removed obstacle, found bool) {
 }
 
 func (s *session) onTry(req request) fields {
-	if s.isReadOnly() {
-		return failure(http.StatusInternalServerError, "only a transaction that may write can run a step")
-	}
 	id := newID()
+	if s.isReadOnly() {
+		rejection := failure(http.StatusInternalServerError, "only a transaction that may write can run a step")
+		s.obstacles = append(s.obstacles, obstacle{id: id, target: req.Step, failure: rejection})
+		return rejection
+	}
 	s.steps = append(s.steps, &triedStep{client: s.client, name: req.Step, id: id, input: req.Input})
 	s.mayHaveRunStep = true
 	unfinished := failure(http.StatusConflict, "the try of "+req.Step+" has not finished")

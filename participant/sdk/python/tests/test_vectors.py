@@ -65,14 +65,17 @@ def test_initiator_ends(proxy, case):
 @each(read("endings")["routes"])
 def test_route_ends(proxy, case):
     @synod.Client(proxy.address).join(mode="optional")
-    def view(environ, start_response):
+    def view():
         if case["status"] == 200 and case["work"] != "succeeded":
             synod.Transaction.current().set_rollback_only()
+
+    def app(environ, start_response):
+        view()
         start_response(f"{case['status']} Own", [])
         return [b"own"]
 
     reply_as(proxy, case)
-    body = SynodMiddleware(view, joins=["POST /"])({"REQUEST_METHOD": "POST"}, lambda *_: None)
+    body = SynodMiddleware(app, joins=["POST /"])({"REQUEST_METHOD": "POST"}, lambda *_: None)
     assert (b"".join(body) == b"own") == (case["response"] == "own")
 
 

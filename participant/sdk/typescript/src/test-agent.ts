@@ -218,10 +218,12 @@ export class MemoryChannel extends Channel {
   }
 
   #onTry({ step: name, input }: Fields): object {
-    if (!this.#gtid || this.#isReadOnly) {
-      return failure('only a transaction that may write can run a step');
-    }
     const id = randomUUID();
+    if (!this.#gtid || this.#isReadOnly) {
+      const rejection = failure('only a transaction that may write can run a step');
+      this.#failures.set(id, rejection);
+      return rejection;
+    }
     this.#steps.set(id, { agent: this.#agent, name, id, input });
     this.#mayHaveRunStep = true;
     this.#failures.set(id, failure(`the try of ${name} has not finished`, 409));

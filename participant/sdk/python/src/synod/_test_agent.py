@@ -263,9 +263,10 @@ class MemoryChannel(Channel):
         return {}
 
     def _on_try(self, request: Reply) -> Reply:
-        if self._gtid is None or self._is_read_only:
-            return _failure("only a transaction that may write can run a step")
         step = TriedStep(self._agent, request["step"], request["input"])
+        if self._gtid is None or self._is_read_only:
+            self._failures[step.id] = _failure("only a transaction that may write can run a step")
+            return self._failures[step.id]
         self._steps[step.id] = step
         self._may_have_run_step = True
         self._failures[step.id] = _failure(f"the try of {step.name} has not finished", status=409)

@@ -78,7 +78,7 @@ class EndingsTest {
         int status = ending.get("status").asInt();
         IncomingCall call = synod.join("POST", "/", JoinMode.OPTIONAL, header -> null);
         if (status == 200 && !ending.get("work").asText().equals("succeeded"))
-            Transaction.current().setRollbackOnly();
+            Transaction.current().orElseThrow().setRollbackOnly();
         assertThat(call.end(status, null).isEmpty())
                 .isEqualTo(ending.get("response").asText().equals("own"));
     }

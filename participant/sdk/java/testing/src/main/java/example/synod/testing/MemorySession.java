@@ -220,8 +220,11 @@ final class MemorySession implements StandIn.Session {
     }
 
     private Map<String, Object> onTry(Fields request) {
-        if (isReadOnly()) return failure("a read-only route cannot run a step", 500);
         String id = UUID.randomUUID().toString();
+        if (isReadOnly()) {
+            failures.put(id, failure("a read-only route cannot run a step", 500));
+            return failures.get(id);
+        }
         tries.put(id, request);
         mayHaveRunStep = true;
         failures.put(id, failure("the try of " + request.text("step") + " has not finished", 409));
