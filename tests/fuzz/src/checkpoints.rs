@@ -91,7 +91,7 @@ fn with_frames(input: &[u8]) -> Vec<u8> {
 
 /// Returns the state after each entry.
 fn seeds() -> Vec<Vec<u8>> {
-    let mut machine = StateMachine::default();
+    let mut machine = commands::at_newest_version();
     let after = |value| {
         commands::apply(&mut machine, value);
         input::join(machine.encode_chunks())

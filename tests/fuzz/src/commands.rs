@@ -8,6 +8,7 @@ use synod_coordinator_core::paxos::Slot;
 use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::command::Command;
 use synod_proto::ids::{ReplicaId, UnixMillis};
+use synod_proto::version::ProtocolVersion;
 
 pub(crate) const TARGET: FuzzTarget = FuzzTarget {
     name: "commands",
@@ -16,7 +17,8 @@ pub(crate) const TARGET: FuzzTarget = FuzzTarget {
 };
 
 fn run(input: &[u8]) -> bool {
-    let mut machine = StateMachine::default();
+    let mut machine = at_newest_version();
+    let start = machine.applied_up_to();
     for part in input::split(input) {
         let value = match Command::decode(part) {
             Ok(command) => {
@@ -28,7 +30,15 @@ fn run(input: &[u8]) -> bool {
         apply(&mut machine, &value);
     }
     checkpoints::assert_round_trip(&machine);
-    machine.applied_up_to() > Slot::ZERO
+    machine.applied_up_to() > start
+}
+
+/// Returns an empty state that may receive every command. A leader proposes none that the log's version lacks.
+pub(crate) fn at_newest_version() -> StateMachine {
+    let mut machine = StateMachine::default();
+    let raise = Command::RaiseVersion(ProtocolVersion::NEWEST).encode();
+    apply(&mut machine, &entry::encode(START, UnixMillis(0), &[raise]));
+    machine
 }
 
 /// Applies a value to the next slot, and asserts that a rejected one changes nothing.
