@@ -1,6 +1,7 @@
 //! The exit codes of `synod`.
 
 use crate::config::ConfigError;
+use std::io;
 use std::process::ExitCode;
 use synod_coordinator::log::LogError;
 use synod_coordinator::server::RunError;
@@ -80,4 +81,21 @@ impl From<RunError> for CliError {
         };
         Self::new(exit, error.to_string())
     }
+}
+
+pub(super) fn cannot_listen(address: &str, error: &io::Error) -> CliError {
+    let advice = match error.kind() {
+        io::ErrorKind::AddrInUse => {
+            "another process is listening there; stop it or choose another port (`listen` or `metrics_listen`; \
+             in `synod dev`, `--ports` for the replicas and `--listen` for the agent)"
+        }
+        io::ErrorKind::AddrNotAvailable => {
+            "the address is not local to this machine; choose a local address or 0.0.0.0"
+        }
+        _ => "check the address",
+    };
+    CliError::new(
+        ExitKind::Address,
+        format!("cannot listen on {address}: {error}; {advice}"),
+    )
 }

@@ -6,10 +6,10 @@ use super::logging;
 use super::metrics::MetricsPort;
 use super::output::announce;
 use crate::config::{RawConfig, flag, parse_peer};
+use crate::exit::cannot_listen;
 use crate::signals::shut_down_on_signal;
 use crate::tls::TlsArgs;
 use std::env;
-use std::io;
 use std::path::PathBuf;
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::listeners::Listeners;
@@ -169,21 +169,4 @@ pub(super) fn reflection() -> Routes {
         .with_service_name(tonic_health::pb::health_server::SERVICE_NAME)
         .with_service_name(tonic_reflection::pb::v1::server_reflection_server::SERVICE_NAME);
     Routes::new(reflection.build_v1().expect("the compiled descriptors are valid"))
-}
-
-pub(super) fn cannot_listen(address: &str, error: &io::Error) -> CliError {
-    let advice = match error.kind() {
-        io::ErrorKind::AddrInUse => {
-            "another process is listening there; stop it or choose another port (`listen` or `metrics_listen`; \
-             in `synod dev`, `--ports` for the replicas and `--listen` for the agent)"
-        }
-        io::ErrorKind::AddrNotAvailable => {
-            "the address is not local to this machine; choose a local address or 0.0.0.0"
-        }
-        _ => "check the address",
-    };
-    CliError::new(
-        ExitKind::Address,
-        format!("cannot listen on {address}: {error}; {advice}"),
-    )
 }

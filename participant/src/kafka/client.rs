@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 
 use rdkafka::client::Client;
 use rdkafka::config::FromClientConfigAndContext;
-use rdkafka::consumer::ConsumerContext;
+use rdkafka::consumer::{ConsumerContext, StreamConsumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::{ClientConfig, ClientContext};
 use synod_proto::limits::MAX_TOPIC_BYTES;
 use tokio::runtime::Handle;
 
 use super::credentials::ResolvedConfig;
+
+pub(super) type ConsumerClient = Arc<KafkaClient<StreamConsumer<LastError>>>;
 
 /// The timeout of a request for a topic's metadata or settings.
 pub(super) const METADATA_TIMEOUT: Duration = Duration::from_secs(10);

@@ -18,8 +18,7 @@ use rdkafka::error::KafkaResult;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use sha2::{Digest as _, Sha256};
 
-use super::client::{KafkaClient, LastError, METADATA_TIMEOUT};
-use super::source::ConsumerClient;
+use super::client::{ConsumerClient, KafkaClient, LastError, METADATA_TIMEOUT};
 use crate::error::BoxError;
 use crate::inbox::{Inbox, SourceFacts};
 

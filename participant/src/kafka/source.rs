@@ -3,20 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::try_join_all;
-use rdkafka::consumer::{Consumer as _, StreamConsumer};
+use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::client::{KafkaClient, LastError, TopicError, fetch_replica_count};
+use super::client::{ConsumerClient, KafkaClient, LastError, TopicError, fetch_replica_count};
 use super::gaps::GapDetector;
 use super::settings::consumer_config;
 use crate::cloudevents::SourceOptions;
@@ -32,8 +31,6 @@ const RESTART_DELAY: Duration = Duration::from_secs(5);
 
 /// A consumer without messages checks this often whether Kafka has deleted them.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-
-pub(super) type ConsumerClient = Arc<KafkaClient<StreamConsumer<LastError>>>;
 
 /// Consumes Kafka topics into an [`Inbox`]. See the [module](super) for its guarantees. Open one in each instance of a
 /// service; the consumer group divides the partitions among them. Each topic has its own member of the group, so that a

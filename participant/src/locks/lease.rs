@@ -7,20 +7,16 @@ use std::time::Duration;
 
 use synod_proto::environment::uptime;
 use synod_proto::ids::{ClaimId, LeaseId};
-use synod_proto::locks::{
-    LeaseClock, LeaseGrant, LockCommand, LockName, LockServiceRequest, LockServiceResponse,
-};
+use synod_proto::locks::{LeaseClock, LeaseGrant, LockCommand, LockServiceRequest, LockServiceResponse};
 use synod_proto::text::truncate_text;
 use synod_proto::time::Timestamp;
 use tokio_util::sync::CancellationToken;
 
 use super::error::unexpected;
+use super::requests::{REQUEST_TIMEOUT, change};
 use super::{LockAcquisition, LockError, LockLost};
 use crate::random::random_id;
 use crate::session::{Participant, SessionHandle};
-
-/// Time that a lock request waits for a leader.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between clock checks. Timers alone fire late after the machine was suspended.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -328,23 +324,4 @@ async fn retry_releases(lease: Weak<LeaseInner>, claims: BTreeSet<ClaimId>) {
             inner.releasing().insert(claim);
         }
     }
-}
-
-/// Validates a change and submits it to the coordinator.
-pub(super) async fn change(
-    session: &SessionHandle,
-    change: LockCommand,
-    timeout: Duration,
-) -> Result<LockServiceResponse, LockError> {
-    change
-        .check()
-        .map_err(|text| LockError::Invalid(text.to_owned()))?;
-    Ok(session
-        .locks(LockServiceRequest::Command(change), timeout)
-        .await?)
-}
-
-/// Parses a lock or value name.
-pub(super) fn name(text: String) -> Result<LockName, LockError> {
-    Ok(LockName::try_from(text)?)
 }

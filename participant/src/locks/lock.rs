@@ -3,8 +3,7 @@
 use std::future::IntoFuture;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -14,7 +13,8 @@ use synod_proto::locks::{LockClaim, LockCommand, LockMode, LockName, LockService
 use tokio_util::sync::CancellationToken;
 
 use super::error::unexpected;
-use super::lease::{LeaseInner, REQUEST_TIMEOUT, change, name};
+use super::lease::LeaseInner;
+use super::requests::{REQUEST_TIMEOUT, change, name};
 use super::values::put;
 use super::{Lease, LockError, LockLost};
 use crate::session::ClaimStatus;

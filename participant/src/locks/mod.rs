@@ -43,6 +43,7 @@
 mod error;
 mod lease;
 mod lock;
+mod requests;
 mod values;
 
 pub use error::{FenceError, LockError, LockLost};

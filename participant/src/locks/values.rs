@@ -12,7 +12,7 @@ use synod_proto::locks::{
 
 use super::LockError;
 use super::error::unexpected;
-use super::lease::{REQUEST_TIMEOUT, change, name};
+use super::requests::{REQUEST_TIMEOUT, change, name};
 use crate::random::random_u64;
 use crate::session::{Participant, SessionHandle};
 

@@ -16,7 +16,8 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::handle::{SessionHandle, WeakSessionHandle, unpoisoned};
+use super::handle::{SessionHandle, WeakSessionHandle};
+use super::poison::unpoisoned;
 use crate::resource::{CoordinatorLink, LinkedSession};
 
 /// How long a relay's check waits for a completion, and then for the names of the missing databases.

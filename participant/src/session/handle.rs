@@ -15,7 +15,7 @@ use crate::random::fill_random;
 use crate::resource::{BranchContext, ResourceError};
 use crate::trace::PrepareSpans;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use synod_participant_core::loss::Clearance;
 use synod_participant_core::session::{
@@ -655,9 +655,4 @@ impl Drop for WorkGuard {
     fn drop(&mut self) {
         let _is_shut_down = self.commands.send(SessionCommand::Ended { branch: self.branch });
     }
-}
-
-/// Ignores mutex poisoning: the core is modified only by calls that do not panic partway.
-pub(super) fn unpoisoned<T>(locked: Result<T, PoisonError<T>>) -> T {
-    locked.unwrap_or_else(PoisonError::into_inner)
 }

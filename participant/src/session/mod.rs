@@ -51,5 +51,6 @@ pub(crate) use shared_branch::{BranchTaskHandle, SharedBranchRegistry, branch_of
 pub(crate) use stream::endpoint;
 pub(crate) use waiters::{ClaimStatus, Waiter, on_behalf_of};
 
+mod poison;
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Registry of this process's shared branches. Holds the core, which makes all decisions, and the command
 //! queue of the task that owns each branch's local transaction.
 
-use super::handle::unpoisoned;
+use super::poison::unpoisoned;
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};

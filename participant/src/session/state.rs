@@ -1,7 +1,7 @@
 //! The state that the session's driver shares with its handles and its store calls.
 
 use super::attachments::Attachments;
-use super::handle::unpoisoned;
+use super::poison::unpoisoned;
 use super::recorder::MetricsRecorder;
 use super::resource::ErasedResource;
 use super::retry_budget::RetryBudget;

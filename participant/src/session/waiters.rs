@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use synod_proto::deadlock::Cycle;
 use synod_proto::ids::{BranchId, ClaimId, Gtid, LeaseId, ResourceId};
 
-use super::handle::unpoisoned;
+use super::poison::unpoisoned;
 
 tokio::task_local! {
     /// The scope whose work is being polled.

@@ -17,6 +17,7 @@ use synod_proto::session::Outcome;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::intents::step_topic;
 use super::store::StepStore;
 use super::{dispatch, intents};
 use crate::ledger::on_server;
@@ -170,9 +171,4 @@ impl<S: StepStore> Canceller<S> {
 /// Returns the topic of a service's intents.
 pub(super) fn intent_topic(service: &str) -> String {
     format!("{STEPS_CONSUMER}:{service}")
-}
-
-/// Returns the topic of a step's confirms and cancels, given that of the intents.
-pub(super) fn step_topic(intent_topic: &str, step: &str) -> String {
-    format!("{intent_topic}:{step}")
 }

@@ -7,8 +7,9 @@ use serde_json::value::RawValue;
 use synod_participant_core::step::barrier::Action;
 
 use super::barrier_store::BarrierRow;
-use super::canceller::{intent_topic, step_topic};
+use super::canceller::intent_topic;
 use super::dispatch::{Body, checked_body};
+use super::intents::step_topic;
 use super::{Barrier, BarrierError, BarrierStore, Phase, StepId, StepStore, Steps, json};
 use crate::outbox::store::{Queue, STEPS_CONSUMER};
 use crate::transaction::{Error, PendingTry, TransactionHandle};

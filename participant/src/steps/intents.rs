@@ -8,7 +8,6 @@ use bytes::Bytes;
 use synod_participant_core::step::{Phase, StepId, plan_cancellations};
 use synod_proto::ids::UnixMillis;
 
-use super::canceller::step_topic;
 use super::dispatch::with_headers;
 use super::store::StepStore;
 use crate::outbox::store::STEPS_CONSUMER;
@@ -127,4 +126,9 @@ fn retryable(message: String) -> ResourceError {
         retry_advice: RetryAdvice::RetryTransaction,
         source: message.into(),
     }
+}
+
+/// Returns the topic of a step's confirms and cancels, given that of the intents.
+pub(super) fn step_topic(intent_topic: &str, step: &str) -> String {
+    format!("{intent_topic}:{step}")
 }

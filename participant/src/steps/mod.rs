@@ -105,8 +105,9 @@ use crate::resource::BranchContext;
 use crate::trace::{PendingSpan, spans};
 use crate::transaction::{Attached, Error, PendingTry, TransactionHandle};
 use branch::StepBranch;
-use canceller::{Canceller, StepGuard, step_topic};
+use canceller::{Canceller, StepGuard};
 use dispatch::{RegisteredStep, Registry};
+use intents::step_topic;
 
 pub use crate::error::BarrierError;
 pub use barrier::{Barrier, BarrierBuilder};

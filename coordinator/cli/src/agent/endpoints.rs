@@ -1,8 +1,7 @@
 //! The destinations and sources of messages. The scheme of a URL selects the transport.
 
 use super::config::{Endpoint, invalid};
-use crate::exit::CliError;
-use crate::start::cannot_listen;
+use crate::exit::{CliError, cannot_listen};
 use axum::Router;
 use futures::FutureExt as _;
 use std::time::Duration;

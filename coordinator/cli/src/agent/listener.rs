@@ -1,8 +1,7 @@
 //! The socket on which the agent accepts applications. Whoever is admitted acts as the service.
 
 use super::config::invalid;
-use crate::exit::{CliError, ExitKind};
-use crate::start::cannot_listen;
+use crate::exit::{CliError, ExitKind, cannot_listen};
 use futures::future::{BoxFuture, ready};
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _};

@@ -3,19 +3,15 @@
 mod agents;
 mod postgres;
 
-use super::client;
-use super::console;
-use super::exit::{CliError, ExitKind};
+use super::exit::{self, CliError, ExitKind};
 use super::metrics::MetricsPort;
 use super::output::announce;
 use super::signals::shut_down_on_signal;
-use super::start;
+use super::{client, console};
 use postgres::TemporaryPostgres;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
-use std::thread;
+use std::{fs, io, thread};
 use synod::grpc::LeaderClient;
 use synod_console::{Console, ConsoleListener};
 use synod_coordinator::config::ReplicaSettings;
@@ -118,7 +114,7 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
         let address = format!("127.0.0.1:{port}");
         let listener = TcpListener::bind(&address)
             .await
-            .map_err(|error| start::cannot_listen(&address, &error))?;
+            .map_err(|error| exit::cannot_listen(&address, &error))?;
         let address = listener
             .local_addr()
             .map_err(|error| CliError::new(ExitKind::Address, error.to_string()))?;

@@ -117,7 +117,7 @@ pub(super) async fn serve_agent(
     registry: Registry,
     check_ready: impl Fn() -> Result<(), &'static str> + Clone + Send + Sync + 'static,
 ) -> Result<String, CliError> {
-    let cannot_listen = |error| crate::start::cannot_listen(address, &error);
+    let cannot_listen = |error| crate::exit::cannot_listen(address, &error);
     let listeners = Listeners::bind(address).await.map_err(cannot_listen)?;
     let (bound, registry) = (listeners.addresses().map_err(cannot_listen)?, Arc::new(registry));
     let metrics = move || metrics_response(&registry);

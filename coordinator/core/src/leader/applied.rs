@@ -6,7 +6,7 @@ use super::deliveries::CompletionSource;
 use super::history::DecisionEvent;
 use super::ownership::check_attach;
 use super::queue::CommandOrigin;
-use super::requests::Requester;
+use super::reads::Requester;
 use super::restore_recovery::RestoreRecovery;
 use super::{LeaderContext, LeaderState};
 use crate::clocks::LogClock;

@@ -5,8 +5,8 @@
 //! early. Once the leader has proposed a lease's expiry, it no longer acknowledges keep-alives for it.
 
 use super::queue::CommandOrigin;
-use super::reads::ReadQuery;
-use super::requests::{Requester, invalid, overloaded, validate_audit_info};
+use super::reads::{ReadQuery, Requester};
+use super::rejections::{invalid, overloaded, validate_audit_info};
 use super::{LeaderContext, LeaderState};
 use crate::effects::{Effects, Unsynced};
 use crate::state_machine::locks::{LeaseState, LockEvent};

@@ -8,7 +8,8 @@
 //! that a new leader shows the hazard while those processes are down.
 
 use super::queue::CommandOrigin;
-use super::requests::{Requester, invalid};
+use super::reads::Requester;
+use super::rejections::invalid;
 use super::{LeaderContext, LeaderState};
 use crate::effects::Notice;
 use crate::ignored::IgnoreReason;

@@ -2,7 +2,8 @@
 //! decided, or would leave the cluster without a quorum.
 
 use super::queue::CommandOrigin;
-use super::requests::{Requester, invalid, overloaded};
+use super::reads::Requester;
+use super::rejections::{invalid, overloaded};
 use super::{LeaderContext, LeaderState};
 use crate::paxos::Slot;
 use crate::paxos::members::{Membership, list};

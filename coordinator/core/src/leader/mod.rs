@@ -42,6 +42,7 @@ mod ownership;
 mod proposals;
 mod queue;
 mod reads;
+mod rejections;
 mod requests;
 mod restore_recovery;
 mod time;
@@ -57,7 +58,7 @@ pub use deliveries::{DatabaseStatus, MAX_DELIVERY_BURST};
 pub(crate) use ownership::check_database;
 pub(crate) use queue::CommandOrigin;
 pub use queue::MAX_PARKED;
-pub(crate) use requests::validate_audit_info;
+pub(crate) use rejections::validate_audit_info;
 #[cfg(test)]
 pub(crate) use wait_graph::MAX_REPORTS_PER_SESSION;
 

@@ -3,8 +3,8 @@
 use super::history::{DecisionEvent, PendingReport};
 use super::ownership::check_required_locks;
 use super::queue::CommandOrigin;
-use super::reads::ReadQuery;
-use super::requests::{Requester, invalid, missing_audit_info, overloaded, validate_audit_info};
+use super::reads::{ReadQuery, Requester};
+use super::rejections::{invalid, maybe_lost, missing_audit_info, overloaded, validate_audit_info};
 use super::{LeaderContext, LeaderState};
 use crate::authorization::{Action, authorize};
 use crate::effects::{Effects, Unsynced};
@@ -329,12 +329,6 @@ fn check_shared_branches(decide: &Decide, shared: &[SharedBranch]) -> Result<(),
         )));
     }
     Ok(())
-}
-
-pub(super) fn maybe_lost() -> Rejection {
-    let text = "the coordinator was restored from a backup and this transaction's outcome may be lost; an \
-         operator must resolve it";
-    Rejection::ReadOnly { text: text.into() }
 }
 
 fn outcome_table_full() -> Rejection {

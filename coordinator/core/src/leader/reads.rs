@@ -3,7 +3,7 @@
 //! recorded an outcome, or "expired" after another moved the watermark back.
 
 use super::queue::MAX_PARKED;
-use super::requests::{Requester, not_delivered, not_found};
+use super::rejections::{not_delivered, not_found};
 use super::{LeaderContext, LeaderState, contradictions};
 use crate::state_machine::outcomes::OutcomeRecord;
 use crate::state_machine::queries::MAX_LIST_BRANCHES;
@@ -12,13 +12,16 @@ use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
 use synod_proto::auth::Principal;
 use synod_proto::history::HistoryQuery;
-use synod_proto::ids::{Gtid, SessionId};
+use synod_proto::ids::{Gtid, RequestId, SessionId};
 use synod_proto::locks::LockServiceRequest;
 use synod_proto::routing::RoutedBranch;
 use synod_proto::session::{
     CompletionStatus, Decision, InDoubtPage, InDoubtState, InDoubtTransaction, Rejection, SessionResponse,
     TransactionFilter, TransactionStatus,
 };
+
+/// The requesting session and the request id for the response.
+pub(super) type Requester = (SessionId, RequestId);
 
 #[derive(Clone, Debug, Hash)]
 pub(super) enum ReadQuery {

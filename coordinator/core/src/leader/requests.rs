@@ -2,32 +2,28 @@
 
 use super::deliveries::CompletionSource;
 use super::history::PendingReport;
-use super::proposals::maybe_lost;
 use super::queue::CommandOrigin;
-use super::reads::ReadQuery;
+use super::reads::{ReadQuery, Requester};
+use super::rejections::{invalid, maybe_lost, not_delivered, overloaded, validate_audit_info};
 use super::{LeaderContext, LeaderState, SessionClient};
 use crate::effects::Notice;
 use crate::ignored::IgnoreReason;
 use crate::state_machine::outcomes::RecordedOutcome;
 use crate::state_machine::queries::page_length;
 use alloc::format;
-use alloc::string::{String, ToString};
+use alloc::string::String;
 use alloc::vec::Vec;
 use synod_proto::auth::{Principal, Role};
 use synod_proto::command::Command;
 use synod_proto::database::Database;
 use synod_proto::history::HistoryEventKind;
-use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId, SessionId};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::loss::LossCommand;
 use synod_proto::session::{
-    AbortCause, CompletionStatus, OperatorAction, Outcome, Rejection, SessionRequest, SessionResponse,
-    UNKNOWN_TIME,
+    CompletionStatus, OperatorAction, Outcome, Rejection, SessionRequest, SessionResponse, UNKNOWN_TIME,
 };
 use synod_proto::text::{AuditInfo, truncate_text};
-
-/// The requesting session and the request id for the response.
-pub(super) type Requester = (SessionId, RequestId);
 
 /// The fields of an `Attach` request.
 struct Attachment {
@@ -459,41 +455,5 @@ impl LeaderState {
             None if outcomes.may_be_lost(gtid) => Err(maybe_lost()),
             None => Ok(false),
         }
-    }
-}
-
-/// Checks that an operator command has an author and a reason, and truncates them for the log.
-pub(crate) fn validate_audit_info(audit_info: AuditInfo) -> Result<AuditInfo, Rejection> {
-    let AuditInfo { author, reason } = audit_info;
-    if author.trim().is_empty() || reason.trim().is_empty() {
-        return Err(missing_audit_info());
-    }
-    Ok(AuditInfo::new(truncate_text(author), truncate_text(reason)))
-}
-
-pub(super) fn missing_audit_info() -> Rejection {
-    invalid("an operator command requires an author and a reason")
-}
-
-/// Returns the rejection for an invalid request.
-pub(super) fn invalid(text: impl Into<String>) -> Rejection {
-    Rejection::Invalid { text: text.into() }
-}
-
-pub(super) fn overloaded(what: &str) -> Rejection {
-    Rejection::Overloaded {
-        what: what.to_string(),
-    }
-}
-
-pub(super) fn not_delivered(gtid: Gtid, cause: &AbortCause) -> Rejection {
-    invalid(format!(
-        "{gtid} was aborted ({cause}), so there is nothing to deliver"
-    ))
-}
-
-pub(super) fn not_found(gtid: Gtid) -> Rejection {
-    Rejection::NotFound {
-        text: format!("no outcome is recorded for {gtid}"),
     }
 }

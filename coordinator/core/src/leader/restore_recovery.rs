@@ -10,7 +10,7 @@
 
 use super::contradictions::is_presumed_aborted;
 use super::inquiries::MAX_UNRESOLVED;
-use super::requests::invalid;
+use super::rejections::invalid;
 use super::{LeaderContext, LeaderState};
 use crate::state_machine::outcomes::LostRange;
 use crate::time::Timestamp;

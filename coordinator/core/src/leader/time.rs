@@ -1,7 +1,7 @@
 //! The leader's wall-clock time, derived from a quorum's clocks. See [`clocks`](crate::clocks).
 
 use super::queue::CommandOrigin;
-use super::requests::invalid;
+use super::rejections::invalid;
 use super::{LeaderContext, LeaderState};
 use crate::clocks::{DeadlineClock, is_plausible};
 use alloc::format;

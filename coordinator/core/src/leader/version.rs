@@ -6,7 +6,7 @@
 //! A new or restored cluster has no binary to return to, and does not wait.
 //! Like a membership change, the entry is a barrier, so no member can join meanwhile.
 
-use super::requests::invalid;
+use super::rejections::invalid;
 use super::{LeaderContext, LeaderState};
 use crate::effects::Notice;
 use crate::paxos::members::list;

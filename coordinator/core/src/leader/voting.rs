@@ -10,7 +10,8 @@
 use super::deliveries::Deliveries;
 use super::history::{DecisionEvent, PendingReport};
 use super::queue::CommandOrigin;
-use super::requests::{Requester, invalid, overloaded};
+use super::reads::Requester;
+use super::rejections::{invalid, overloaded};
 use super::{LeaderContext, LeaderState};
 use crate::clocks::DeadlineClock;
 use crate::effects::{Effects, Unsynced};

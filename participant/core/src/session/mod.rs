@@ -39,8 +39,8 @@ mod shutdown;
 mod types;
 mod waits;
 
-pub use outage::CoordinatorOutage;
 pub use requests::proves_completion;
+pub use types::CoordinatorOutage;
 pub use types::{
     CallerReply, CallerRequest, ConnectionId, RequestError, RequestTicket, SessionConfig, SessionEffect,
     SessionIgnoreReason, SessionInput, SessionNotice, SessionQueueSizes, UnfinishedBranch,
@@ -58,11 +58,11 @@ use outage::Availability;
 use probe::LeaderMonitor;
 use reports::PendingReports;
 use requests::PendingRequest;
-use shutdown::Lifecycle;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, ResourceId, UnixMillis};
 use synod_proto::random::Random;
 use synod_proto::session::{Rejection, SessionRequest, SessionResponse};
 use synod_proto::time::{Now, Timers, Timestamp};
+use types::Lifecycle;
 use waits::ReportedWait;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

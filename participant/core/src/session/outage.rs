@@ -7,10 +7,9 @@
 //! New work is also rejected in the first seconds after the coordinator was restored. Such a transaction looks like one whose
 //! outcome was lost, so it could not commit, and its branches would wait for an operator.
 
+use super::types::CoordinatorOutage;
 use super::{Session, SessionEffect, SessionNotice, SessionTimer};
-use alloc::string::String;
 use alloc::vec::Vec;
-use core::fmt;
 use core::time::Duration;
 use synod_proto::ids::UnixMillis;
 use synod_proto::session::UNKNOWN_TIME;
@@ -18,27 +17,6 @@ use synod_proto::time::{Now, Timestamp};
 
 /// Interval at which a restored coordinator is asked whether it has established the end of its lost range.
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The reason that new transactions, branches and calls are rejected.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CoordinatorOutage {
-    /// The grace period that has elapsed.
-    pub grace: Duration,
-    /// The last observed connection status.
-    pub last_status: String,
-}
-
-impl fmt::Display for CoordinatorOutage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { grace, last_status } = self;
-        write!(
-            f,
-            "no leader has been reachable for more than {grace:?} ({last_status}); check `synod status`"
-        )
-    }
-}
-
-impl core::error::Error for CoordinatorOutage {}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Availability {

@@ -2,17 +2,11 @@
 //! the last one of its service. So the driver rejects new work, and closes the session once it is drained or a time
 //! limit has passed. Draining decides no outcome (T8).
 
+use super::types::Lifecycle;
 use super::{PendingRequest, Session, SessionEffect, TrackedBranch, UnfinishedBranch};
 use alloc::vec::Vec;
 use synod_proto::ids::UnixMillis;
 use synod_proto::time::Now;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Lifecycle {
-    Running,
-    Draining,
-    Closing,
-}
 
 impl Session {
     /// Returns whether a shutdown has begun. The driver must then reject new branches and calls.

@@ -1,6 +1,5 @@
 //! Inputs, effects and configuration of a [`Session`](super::Session).
 
-use super::CoordinatorOutage;
 use crate::loss::{FoundLoss, Inspection, ServerId};
 use crate::store::{self, BranchContext, InDoubtBranch, Watermark};
 use alloc::string::String;
@@ -20,6 +19,34 @@ use synod_proto::session::{
     TransactionStatus,
 };
 use synod_proto::time::Timestamp;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Lifecycle {
+    Running,
+    Draining,
+    Closing,
+}
+
+/// The reason that new transactions, branches and calls are rejected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CoordinatorOutage {
+    /// The grace period that has elapsed.
+    pub grace: Duration,
+    /// The last observed connection status.
+    pub last_status: String,
+}
+
+impl fmt::Display for CoordinatorOutage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { grace, last_status } = self;
+        write!(
+            f,
+            "no leader has been reachable for more than {grace:?} ({last_status}); check `synod status`"
+        )
+    }
+}
+
+impl core::error::Error for CoordinatorOutage {}
 
 /// Identifies one connection attempt to a replica. Never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -5,8 +5,8 @@ use std::time::Duration;
 use synod_participant_core::step::StepId;
 use synod_proto::ids::UnixMillis;
 
+use super::dialect::DIALECT;
 use super::message_sql::MySqlMessageSql;
-use super::messages::DIALECT;
 use super::{MySqlDatabase, MySqlTransaction, row_locks};
 use crate::inbox::store::{BaseStore as _, InboxStore as _};
 use crate::resource::ResourceError;

@@ -7,8 +7,8 @@
 use sqlx::{ConnectOptions as _, Connection as _, MySqlConnection};
 use tokio::time::timeout;
 
+use super::dialect::DIALECT;
 use super::error_number;
-use super::messages::DIALECT;
 use super::server::IS_READ_ONLY;
 use crate::outbox::store::{HintChannel, HintHandler};
 use crate::resource::ResourceError;

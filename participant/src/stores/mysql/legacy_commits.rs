@@ -6,8 +6,8 @@
 use sqlx::MySqlConnection;
 use synod_proto::ids::Gtid;
 
+use super::dialect::DIALECT;
 use super::flavor::Flavor;
-use super::messages::DIALECT;
 use super::phase_two::UNKNOWN_XID;
 use super::{MySqlInner, error_number, xid};
 use crate::resource::{BranchContext, ResourceError};

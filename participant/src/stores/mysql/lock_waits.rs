@@ -10,8 +10,8 @@ use sqlx::MySqlConnection;
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
 
 use super::MySqlInner;
+use super::dialect::DIALECT;
 use super::flavor::Flavor;
-use super::messages::DIALECT;
 use crate::resource::ResourceError;
 use crate::stores::sql::{
     BranchName, BranchTag, LockOwner, LockPoller, LockViews, PooledConnection, ServerWait, Slots,

@@ -189,6 +189,7 @@
 
 mod barrier;
 mod blockers;
+mod dialect;
 mod driver;
 mod flavor;
 mod hints;

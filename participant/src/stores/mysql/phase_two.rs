@@ -7,7 +7,7 @@ use std::time::Duration;
 use sqlx::MySqlConnection;
 use synod_proto::ids::BranchId;
 
-use super::messages::DIALECT;
+use super::dialect::DIALECT;
 use super::server::IS_READ_ONLY;
 use super::termination::{is_open_sql, kill_sql};
 use super::transaction_sql::AUTOCOMMIT;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use sqlx::MySqlConnection;
 
+use super::dialect::DIALECT;
 use super::flavor::Flavor;
-use super::messages::DIALECT;
 use super::server::{self, ServerReport, Usage};
 use super::{MySqlInner, error_number, phase_two, quoted, risks, row_locks, schema};
 use crate::resource::ResourceError::{self, Invalid};

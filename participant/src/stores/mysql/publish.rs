@@ -6,8 +6,9 @@ use std::sync::Arc;
 use sqlx::MySqlConnection;
 use synod_proto::ids::MessageId;
 
+use super::dialect::DIALECT;
 use super::message_sql::MySqlMessageSql;
-use super::messages::{DIALECT, GRANTS};
+use super::messages::GRANTS;
 use super::{MySqlDatabase, row_locks};
 use crate::error::sql::{read_cause, server_code};
 use crate::outbox::store::sealed::Sealed;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::messages::DIALECT;
+use super::dialect::DIALECT;
 use crate::resource::ResourceError;
 use crate::stores::sql::{
     SqlConnection, SqlValue, Statement, SystemDatabase, SystemTables, statement, timeout_error, with_timeout,

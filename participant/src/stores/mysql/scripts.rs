@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use synod_proto::ids::{BranchId, MessageId};
 
+use super::dialect::DIALECT;
 use super::flavor::Flavor;
 use super::message_sql::MySqlMessageSql;
-use super::messages::DIALECT;
 use super::phase_two::{PreparedBranch, UNKNOWN_XID};
 use super::risks::inspect_mariadb_replicas;
 use super::transaction_sql::{

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use synod_proto::ids::{BranchId, FencingToken};
 
+use super::dialect::DIALECT;
 use super::flavor::Flavor;
-use super::messages::DIALECT;
 use super::row_locks::END_TURN;
 use super::{MySqlInner, blockers, process_list};
 use crate::random::random_u64;

@@ -6,8 +6,8 @@
 
 use synod_proto::ids::BranchId;
 
+use super::dialect::DIALECT;
 use super::flavor::Flavor;
-use super::messages::DIALECT;
 use super::server::IS_READ_ONLY;
 use super::{termination, xid};
 use crate::stores::sql::ConnectionOwner::{self, Application, Library};

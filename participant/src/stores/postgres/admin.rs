@@ -1,6 +1,6 @@
 //! Entry points for administrative tools such as `synod database`.
 
-use super::messages::DIALECT;
+use super::dialect::DIALECT;
 use super::preflight::DEFAULT_SCHEMA;
 use super::role::{TERMINATION_ROLES, quoted};
 use super::schema::grants;

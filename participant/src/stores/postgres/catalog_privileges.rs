@@ -3,7 +3,7 @@
 //! Without this check, a missing one would show only when it is needed. For `pg_terminate_backend`, that is when a transaction
 //! is already overdue.
 
-use super::messages::DIALECT;
+use super::dialect::DIALECT;
 use super::{PostgresOptions, role};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::stores::sql::{OpenMode, SqlConnection, SqlValue, error_code};

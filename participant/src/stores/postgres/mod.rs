@@ -172,6 +172,7 @@
 mod admin;
 mod barrier;
 mod catalog_privileges;
+mod dialect;
 mod driver;
 mod hints;
 mod lock_waits;

@@ -7,7 +7,7 @@ use sqlx::postgres::PgDatabaseError;
 use synod_proto::ids::{BranchId, UnixMillis};
 use tokio::time::Instant;
 
-use super::messages::DIALECT;
+use super::dialect::DIALECT;
 use super::role::{self, SHARE_A_ROLE};
 use super::{PgBranchPhase, PostgresInner};
 use crate::resource::{FinishResult, InDoubtBranch, ResourceError};

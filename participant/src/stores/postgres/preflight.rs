@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use sqlx::PgConnection;
 
-use super::messages::DIALECT;
-use super::risks::{self, FsyncCheck};
+use super::dialect::DIALECT;
+use super::risks::{self, FsyncCheck, advise};
 use super::role::{self, SHARE_A_ROLE};
 use super::standbys::{self, HAS_STANDBYS, Standbys};
 use super::transaction_sql::IS_SERVER_READ_ONLY;
@@ -193,25 +193,6 @@ async fn check_server(
         is_synced: is_synced.integer() == 1,
         has_standbys: has_standbys.integer() == 1,
         value: value.integer(),
-    })
-}
-
-/// Says how to change a setting. `ALTER SYSTEM` succeeds, but has no effect, for one that is on the server's command line.
-pub(super) async fn advise(
-    connection: &mut dyn SqlConnection,
-    name: &str,
-    value: &str,
-) -> Result<String, sqlx::Error> {
-    let select = format!("SELECT source, context FROM pg_settings WHERE name = '{name}'");
-    let found = connection.run_script(select).await?.into_arrays().next();
-    let [source, context] = found.map(|row| row.map(SqlValue::into_text)).unwrap_or_default();
-    Ok(match (&*source, &*context) {
-        ("command line", _) => format!(
-            "it is set on the server's command line, so change it there to `{value}`, under Patroni with `patronictl \
-             edit-config`, and restart the server"
-        ),
-        (_, "postmaster") => format!("run `ALTER SYSTEM SET {name} = {value};` and restart the server"),
-        _ => format!("run `ALTER SYSTEM SET {name} = {value}; SELECT pg_reload_conf();`"),
     })
 }
 

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::future::BoxFuture;
 use sqlx::PgConnection;
 
-use super::preflight::advise;
 use crate::resource::ResourceError;
 use crate::risk::{Finding, Risk};
 use crate::stores::sql::{
@@ -82,4 +81,23 @@ impl FsyncCheck {
         }
         Ok(self.is_accepted.load(Ordering::Relaxed))
     }
+}
+
+/// Says how to change a setting. `ALTER SYSTEM` succeeds, but has no effect, for one that is on the server's command line.
+pub(super) async fn advise(
+    connection: &mut dyn SqlConnection,
+    name: &str,
+    value: &str,
+) -> Result<String, sqlx::Error> {
+    let select = format!("SELECT source, context FROM pg_settings WHERE name = '{name}'");
+    let found = connection.run_script(select).await?.into_arrays().next();
+    let [source, context] = found.map(|row| row.map(SqlValue::into_text)).unwrap_or_default();
+    Ok(match (&*source, &*context) {
+        ("command line", _) => format!(
+            "it is set on the server's command line, so change it there to `{value}`, under Patroni with `patronictl \
+             edit-config`, and restart the server"
+        ),
+        (_, "postmaster") => format!("run `ALTER SYSTEM SET {name} = {value};` and restart the server"),
+        _ => format!("run `ALTER SYSTEM SET {name} = {value}; SELECT pg_reload_conf();`"),
+    })
 }

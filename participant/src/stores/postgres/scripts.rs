@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use synod_proto::ids::{BranchId, MessageId};
 
-use super::messages::DIALECT;
+use super::dialect::DIALECT;
 use super::standbys::HAS_STANDBYS;
 use super::transaction_sql::{
     DROPPED_LOGIN, FORBID_WRITES, NOT_PRIMARY, SERVER_FINGERPRINT, TransactionSql, end_read_only_work,

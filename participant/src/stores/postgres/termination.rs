@@ -7,7 +7,7 @@ use std::sync::Arc;
 use sqlx::PgConnection;
 use synod_proto::ids::{FencingToken, Gtid};
 
-use super::messages::DIALECT;
+use super::dialect::DIALECT;
 use super::{PostgresInner, PostgresOptions};
 use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection, gtid_hex, termination_delay_ms};
 

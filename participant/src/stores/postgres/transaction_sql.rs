@@ -417,7 +417,7 @@ fn require_primary(server: i64, setup: &str) -> String {
 mod tests {
     use synod_snapshots::assert_snapshot;
 
-    use super::super::messages::DIALECT;
+    use super::super::dialect::DIALECT;
     use super::*;
     use crate::stores::sql::script_samples::{ENLISTMENT, LEFT_MS, branch, branch_name, list, list_scripts};
 

@@ -333,7 +333,7 @@ impl FencingStore for RedbDatabase {
         token: FencingToken,
     ) -> Result<FencingToken, ResourceError> {
         let seen = tx.get_system_row(FENCE, name.as_bytes()).await?;
-        let seen = transaction::to_u64(FENCE, seen)?.unwrap_or(0);
+        let seen = snapshot::to_u64(FENCE, seen)?.unwrap_or(0);
         if seen < token.0 {
             let value = Bytes::copy_from_slice(&token.0.to_be_bytes());
             tx.put_system_row(FENCE, name.as_bytes(), value).await?;

@@ -12,7 +12,6 @@ use super::format::{
     self, FORMAT, IDENTITY, MARKER, NAME_CLUSTER_ID, NAME_FORMAT, NAME_RESOURCE, NAME_WATERMARK,
     OutcomeMarker, PREPARED, PreparedRow,
 };
-use super::transaction::to_u64;
 use crate::resource::{BranchState, InDoubtBranch, ResourceError, ResourceIdentity, Watermark};
 
 type ReadTable = ::redb::ReadOnlyTable<&'static [u8], &'static [u8]>;
@@ -341,4 +340,15 @@ pub(super) fn next_watermark(current: UnixMillis, received: UnixMillis) -> UnixM
 /// Returns whether the transaction is listed as unfinished, in which case its markers must be kept.
 pub(super) fn is_unfinished(watermark: &Watermark, gtid: Gtid) -> bool {
     watermark.unfinished.contains(&gtid)
+}
+
+pub(super) fn to_u64(table: &str, value: Option<Bytes>) -> Result<Option<u64>, ResourceError> {
+    let Some(value) = value else { return Ok(None) };
+    match <[u8; 8]>::try_from(&value[..]) {
+        Ok(bytes) => Ok(Some(u64::from_be_bytes(bytes))),
+        Err(_) => Err(ResourceError::Invalid(format!(
+            "a value of `{table}` has {} bytes, not 8",
+            value.len()
+        ))),
+    }
 }

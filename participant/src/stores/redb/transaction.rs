@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::format::{RESERVED_PREFIX, WriteIntent};
 use super::locks::{LockKey, LockOwner};
-use super::snapshot::{MAX_SCAN_ROWS, Row, Snapshot, prefix_range, too_many_rows};
+use super::snapshot::{MAX_SCAN_ROWS, Row, Snapshot, prefix_range, to_u64, too_many_rows};
 use super::{MAX_KEY_BYTES, MAX_TABLE_BYTES, MAX_VALUE_BYTES, RedbInner};
 use crate::resource::{BranchContext, ResourceError};
 
@@ -315,17 +315,6 @@ pub(super) fn lock_key(table: &str, key: &[u8]) -> Result<LockKey, ResourceError
         table: table.into(),
         key: Bytes::copy_from_slice(key),
     })
-}
-
-pub(super) fn to_u64(table: &str, value: Option<Bytes>) -> Result<Option<u64>, ResourceError> {
-    let Some(value) = value else { return Ok(None) };
-    match <[u8; 8]>::try_from(&value[..]) {
-        Ok(bytes) => Ok(Some(u64::from_be_bytes(bytes))),
-        Err(_) => Err(ResourceError::Invalid(format!(
-            "a value of `{table}` has {} bytes, not 8",
-            value.len()
-        ))),
-    }
 }
 
 /// Merges committed rows with the transaction's own writes; both are sorted by key. A write replaces the

@@ -7,7 +7,7 @@ use synod_proto::ids::UnixMillis;
 
 use super::delete_by_key::delete_by_key;
 use super::inbox::raise_horizon_sql;
-use super::outbox::MAX_STATEMENT_ROWS;
+use super::statement::MAX_STATEMENT_ROWS;
 use super::{QueryResult, SqlValue, SystemDatabase, duration_value, statement};
 use crate::resource::ResourceError;
 use crate::steps::barrier_store::{BarrierRow, first_id_at, horizon_after};

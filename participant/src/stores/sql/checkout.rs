@@ -8,10 +8,11 @@ use sqlx::Connection;
 use synod_participant_core::loss::ServerId;
 use tokio::time::Instant;
 
-use super::pool::{
-    CHECK_INTERVAL, SETUP_STEP_TIMEOUTS, SLOW_STEP_TIMEOUT, is_timeout, timeout_error, within_connect_timeout,
-};
+use super::pool::CHECK_INTERVAL;
 use super::slots::Slot;
+use super::timeouts::{
+    SETUP_STEP_TIMEOUTS, SLOW_STEP_TIMEOUT, is_timeout, timeout_error, within_connect_timeout,
+};
 use super::{ConnectionPool, PooledConnection, SqlConnection};
 use crate::error::sql::is_connection_limit;
 use crate::ledger::OTHER_SERVER;

@@ -8,7 +8,7 @@ use synod_participant_core::loss::MarkerTimes;
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, UnixMillis};
 
 use super::delete_by_key::delete_by_key;
-use super::outbox::MAX_STATEMENT_ROWS;
+use super::statement::MAX_STATEMENT_ROWS;
 use super::{Dialect, SqlValue, SystemDatabase, statement};
 use crate::resource::{ResourceError, Watermark};
 

@@ -12,7 +12,7 @@ use synod_proto::secrets;
 use tokio::time::{Instant, sleep};
 
 use super::SqlConnection;
-use super::pool::{SLOW_STEP_TIMEOUT, is_timeout, within_connect_timeout};
+use super::timeouts::{SLOW_STEP_TIMEOUT, is_timeout, within_connect_timeout};
 use super::url::{DatabaseUrl, Driver, Host, TlsLevel};
 use crate::confinement;
 use crate::error::sql::{is_connection_limit, is_rejected_login};

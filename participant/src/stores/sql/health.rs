@@ -11,7 +11,7 @@ use sqlx::Connection;
 use tokio::time::{Instant, timeout};
 
 use super::connector::describe;
-use super::pool::{SLOW_STEP_TIMEOUT, is_timeout, timeout_error, within_connect_timeout};
+use super::timeouts::{SLOW_STEP_TIMEOUT, is_timeout, timeout_error, within_connect_timeout};
 use super::{ServerAccess, SqlConnection, SqlStore, SystemDatabase as _};
 use crate::error::sql::is_connection_limit;
 use crate::spawn_on_drop::spawn_on_drop;

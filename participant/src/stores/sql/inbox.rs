@@ -2,8 +2,7 @@
 
 use synod_proto::ids::{Gtid, UnixMillis};
 
-use super::outbox::MAX_STATEMENT_ROWS;
-use super::statement::{duration_value, time_value};
+use super::statement::{MAX_STATEMENT_ROWS, duration_value, time_value};
 use super::{MessageSql, SqlValue, Statement, SystemDatabase, statement};
 use crate::inbox::Delivery;
 use crate::inbox::store::Retention;

@@ -12,6 +12,7 @@ mod connector;
 mod copies;
 mod database;
 mod delete_by_key;
+mod dialect;
 #[cfg(feature = "driver")]
 pub(crate) mod enlistment;
 mod foreign_branches;
@@ -44,6 +45,7 @@ mod statement;
 mod steps;
 mod tables;
 mod termination;
+mod timeouts;
 mod url;
 mod waiting_rows;
 mod work;
@@ -61,7 +63,8 @@ pub(super) use connection_cell::ConnectionCell;
 pub(super) use connection_cell::SharedConnection;
 pub(super) use connector::{AfterConnect, Connector};
 pub(crate) use database::AgentLimits;
-pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
+pub(super) use database::{MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
+pub(super) use dialect::Dialect;
 pub(super) use foreign_branches::ForeignBranches;
 pub(super) use hint_connection::HINT_CHECK_INTERVAL;
 pub(super) use inbox::{
@@ -75,8 +78,7 @@ pub(super) use outbox_rows::encode_headers;
 pub(super) use outbox_rows::{MESSAGE_COLUMNS, in_queue, is_on_side, published_values};
 pub(crate) use pool::DEFAULT_LOCK_TIMEOUT;
 pub(super) use pool::{
-    ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, QueryFuture, Quota, SessionSql, timeout_error,
-    with_timeout,
+    ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, QueryFuture, Quota, SessionSql,
 };
 #[cfg(feature = "postgres")]
 pub(super) use read_bound::MAX_BLOCKERS;
@@ -102,6 +104,7 @@ pub(super) use steps::{insert_intent, list_intents, take_intent};
 pub(crate) use tables::SystemTables;
 pub(super) use tables::record_restore_count;
 pub(super) use termination::termination_delay_ms;
+pub(super) use timeouts::{timeout_error, with_timeout};
 pub(super) use url::{Driver, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
 #[cfg(any(feature = "mysql", feature = "driver"))]
 pub(crate) use work::Enlistment;

@@ -14,7 +14,7 @@ use super::outbox_rows::{
     is_on_side, is_one_of, park_sql, queued_columns, queued_message, row_values, time_column,
 };
 use super::polls::Polls;
-use super::statement::unindexed;
+use super::statement::{MAX_STATEMENT_ROWS, unindexed};
 use super::waiting_rows::{is_ready, keys_of};
 use super::{
     MessageSql, QueryResult, SqlValue, Statement, SystemDatabase, audit_log, gtid_hex, risks, statement,
@@ -27,9 +27,6 @@ use crate::outbox::store::{
 };
 use crate::outbox::{DeadLetterPolicy, Delivery};
 use crate::resource::{Gate, ResourceError, TaskLease};
-
-/// Maximum number of rows that one statement names. MySQL allows 65,535 parameters.
-pub(super) const MAX_STATEMENT_ROWS: usize = 1024;
 
 /// Maximum number of messages that one statement parks. Each count is a separate prepared statement.
 const MAX_PARK_ROWS: usize = 16;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use synod_proto::ids::Sequence;
 
-use super::outbox::MAX_STATEMENT_ROWS;
 use super::outbox_rows::{IS_UNRELEASED, decode_row_id, in_queue, is_one_of};
+use super::statement::MAX_STATEMENT_ROWS;
 use super::waiting_rows::{IS_ACTIVE, ReviewState, WaitingRows, is_ready};
 use super::{BoundUse, ServerBound, SqlValue, Statement, SystemDatabase, statement};
 use crate::outbox::DeadLetterPolicy;

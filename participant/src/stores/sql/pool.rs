@@ -18,6 +18,7 @@ use super::checkout::{IdleConnection, PoolState, Purpose};
 use super::probe::ProbeState;
 use super::server_check::ServerCheck;
 use super::slots::{Slot, Slots};
+use super::timeouts::{timeout_error, with_timeout, within_connect_timeout};
 use super::work::{is_deallocated, run_verified};
 use super::{Connector, QueryResult, ServerAccess, SqlConnection, SqlValue, remaining_ms};
 use crate::ledger::admits_server;
@@ -39,12 +40,6 @@ pub(crate) const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Default time that a branch waits for a free connection. Same as the default lock timeout, because both waits
 /// can be part of a deadlock that no server detects.
 pub(in crate::stores) const DEFAULT_ACQUIRE_TIMEOUT: Duration = DEFAULT_LOCK_TIMEOUT;
-
-/// For each attempt to open a connection, the timeout of each step: the login, the application's callback, a round
-/// trip of the setup, the check of the server. The first attempt soon gives up on a silent connection, and the second
-/// allows for a slow server.
-pub(super) const SETUP_STEP_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), SLOW_STEP_TIMEOUT];
-pub(super) const SLOW_STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time for which a connection is used without checking its server again. A primary can be demoted without
 /// closing its connections, and the pool does not see the errors of the application's statements.
@@ -107,26 +102,6 @@ pub(in crate::stores) struct ConnectionPool<C: Connection> {
     leases: Arc<Slots>,
     steps: Arc<Slots>,
     pub(in crate::stores) acquire_timeout: Duration,
-}
-
-/// Builds a timeout error.
-pub(in crate::stores) fn timeout_error(what: &str) -> sqlx::Error {
-    std::io::Error::new(std::io::ErrorKind::TimedOut, what).into()
-}
-
-pub(super) fn is_timeout(error: &sqlx::Error) -> bool {
-    matches!(error, sqlx::Error::Io(error) if error.kind() == std::io::ErrorKind::TimedOut)
-}
-
-/// Timeout for the library's own statements. Without it, a wait would never end if the server's machine died.
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Applies [`STATEMENT_TIMEOUT`] to a statement. The connection is unusable after a timeout.
-pub(in crate::stores) async fn with_timeout<T, E: From<sqlx::Error>>(
-    result: impl Future<Output = Result<T, E>>,
-) -> Result<T, E> {
-    let result = tokio::time::timeout(STATEMENT_TIMEOUT, result).await;
-    result.unwrap_or_else(|_| Err(timeout_error("the server did not respond in time").into()))
 }
 
 /// Returns whether the server closed the connection or is unreachable.
@@ -337,14 +312,6 @@ impl<C: Connection> ConnectionPool<C> {
     pub(super) fn state(&self) -> MutexGuard<'_, PoolState<C>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-pub(super) async fn within_connect_timeout<T>(
-    timeout: Duration,
-    connecting: impl Future<Output = Result<T, sqlx::Error>>,
-) -> Result<T, sqlx::Error> {
-    let result = tokio::time::timeout(timeout, connecting).await;
-    result.map_err(|_| timeout_error("timed out connecting to the server"))?
 }
 
 /// A connection checked out of the pool. Dropping it closes the connection instead of returning it.

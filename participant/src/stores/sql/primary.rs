@@ -8,7 +8,7 @@ use futures::stream::FuturesUnordered;
 use sqlx::Connection;
 
 use super::connector::describe;
-use super::pool::{is_timeout, within_connect_timeout};
+use super::timeouts::{is_timeout, within_connect_timeout};
 use super::url::{Driver, Host};
 use super::{SqlConnection, SqlValue};
 use crate::error::sql::is_connection_limit;

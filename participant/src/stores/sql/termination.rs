@@ -12,7 +12,7 @@ use std::time::Duration;
 use sqlx::Connection;
 use tokio::time::Instant;
 
-use super::pool::timeout_error;
+use super::timeouts::timeout_error;
 use super::{QueryFuture, QueryResult, SqlConnection, SqlStore, SystemDatabase as _};
 use crate::task_lease::{SHORT_TTL, new_holder_name};
 

@@ -13,9 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::outbox::MAX_STATEMENT_ROWS;
 use super::outbox_rows::{decode_queue, decode_row_id, in_queue, is_one_of};
-use super::statement::{duration_value, unindexed};
+use super::statement::{MAX_STATEMENT_ROWS, duration_value, unindexed};
 use super::{MessageSql, QueryResult, Statement, SystemDatabase, statement};
 use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::{Queue, RowId};

@@ -31,10 +31,10 @@ use synod_proto::database::Database;
 use synod_proto::ids::{BranchId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
 use synod_proto::routing::RoutedBranch;
 use synod_proto::session::{CompletionStatus, Outcome, SessionResponse};
-use unfinished::{CommitDelivery, DeliveryTarget, DeliveryWaiters, RetrySchedule};
+use unfinished::{CommitDelivery, DeliveryWaiters, RetrySchedule};
 use watermark::WatermarkScan;
 pub use window::MAX_DELIVERY_BURST;
-use window::{DeliveryState, DeliveryWindow};
+use window::{DeliveryState, DeliveryTarget, DeliveryWindow};
 
 /// Number of unacknowledged deliveries after which a branch no longer counts against the window.
 const STUCK_AFTER_ATTEMPTS: u32 = 3;

@@ -1,13 +1,13 @@
 //! Commits with unacknowledged branches: their retry schedule, and the requests that await their last
 //! acknowledgement. Part of outcome delivery.
 
-use super::window::{DeliveryState, DeliveryWindow};
+use super::window::{DeliveryTarget, DeliveryWindow};
 use crate::effects::{Effects, Unsynced};
 use crate::random::Random;
 use crate::time::Timestamp;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
+use synod_proto::ids::{BranchId, Gtid, RequestId, SessionId};
 use synod_proto::session::{Outcome, SessionResponse};
 
 /// Initial backoff before a delivery is retried, in microseconds. It is long because a delivery is resent
@@ -28,19 +28,6 @@ const DUE_US_BITS: u32 = 16;
 
 const _: () = assert!(1 << DUE_US_BITS < MIN_RETRY_US / 4);
 
-#[derive(Clone, Debug)]
-pub(super) struct DeliveryTarget {
-    pub(super) call: CallId,
-    pub(super) execution: ExecutionId,
-    pub(super) resource: ResourceId,
-    /// Routing hint: the instance that voted.
-    pub(super) instance: Option<InstanceId>,
-    pub(super) state: DeliveryState,
-    pub(super) attempts: u32,
-    /// When to resend. `None` while the branch waits for space in the window or for a session.
-    pub(super) resend_at: Option<Timestamp>,
-}
-
 /// A commit with unacknowledged branches. They are stored together, since they are few and are sent and
 /// acknowledged together.
 #[derive(Clone, Debug)]
@@ -56,12 +43,6 @@ impl CommitDelivery {
         self.targets
             .iter()
             .position(|target| (target.call, target.execution) == (branch.call, branch.execution))
-    }
-}
-
-impl DeliveryTarget {
-    pub(super) fn branch(&self, gtid: Gtid) -> BranchId {
-        gtid.branch(self.call, self.execution)
     }
 }
 

@@ -1,11 +1,30 @@
 //! Per-database flow control for deliveries: the branches in flight and those queued.
 
-use super::unfinished::DeliveryTarget;
+use crate::time::Timestamp;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
-use synod_proto::ids::{BranchId, InstanceId, SessionId, UnixMillis};
+use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, InstanceId, ResourceId, SessionId, UnixMillis};
+
+#[derive(Clone, Debug)]
+pub(super) struct DeliveryTarget {
+    pub(super) call: CallId,
+    pub(super) execution: ExecutionId,
+    pub(super) resource: ResourceId,
+    /// Routing hint: the instance that voted.
+    pub(super) instance: Option<InstanceId>,
+    pub(super) state: DeliveryState,
+    pub(super) attempts: u32,
+    /// When to resend. `None` while the branch waits for space in the window or for a session.
+    pub(super) resend_at: Option<Timestamp>,
+}
+
+impl DeliveryTarget {
+    pub(super) fn branch(&self, gtid: Gtid) -> BranchId {
+        gtid.branch(self.call, self.execution)
+    }
+}
 
 /// Maximum number of unacknowledged deliveries in flight per database.
 const WINDOW_BRANCHES: usize = 1024;
