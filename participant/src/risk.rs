@@ -5,8 +5,8 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use synod_participant_core::risk::RiskDecision;
 pub(crate) use synod_participant_core::risk::Usage;
-use synod_participant_core::risk::Verdict;
 pub use synod_participant_core::risk::{Acceptance, Acceptances, Finding, Risk};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -123,10 +123,12 @@ pub(crate) async fn assess_all(
         let (mut rejections, mut records) = (Vec::new(), Vec::new());
         for (usage, findings) in usages {
             match rows.judge(usage, findings.clone()) {
-                Verdict::Proceed(remaining) => monitor.update(usage, &remaining),
-                Verdict::Reject(remaining) if is_lenient => monitor.update(usage, &remaining),
-                Verdict::Reject(remaining) => rejections.extend(remaining.iter().map(Finding::to_string)),
-                Verdict::Record(row) => records.push(row),
+                RiskDecision::Proceed(remaining) => monitor.update(usage, &remaining),
+                RiskDecision::Reject(remaining) if is_lenient => monitor.update(usage, &remaining),
+                RiskDecision::Reject(remaining) => {
+                    rejections.extend(remaining.iter().map(Finding::to_string));
+                }
+                RiskDecision::Record(row) => records.push(row),
             }
         }
         if !rejections.is_empty() {

@@ -90,7 +90,6 @@ mod fixture;
 mod image;
 mod memory_disk;
 mod report;
-mod servers;
 
 use std::fmt;
 use std::future::Future;
@@ -103,7 +102,7 @@ pub use checks::Check;
 pub use image::ImageDirectory;
 pub use memory_disk::{MemoryDisk, MemoryDiskBackend, PowerLoss};
 pub use report::{CheckReport, CheckVerdict, ConformanceReport, ContractRule, ContractViolation};
-pub use servers::PrivateServer;
+pub use synod_servers::PrivateServer;
 
 /// The local transaction type that the harness's resource manager exposes to applications.
 pub type TransactionOf<H> = <OpenTransaction<H> as Deref>::Target;

@@ -100,7 +100,7 @@ pub struct Acceptances(pub BTreeSet<Acceptance>);
 
 /// What to do about a usage.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RiskDecision {
     /// It must not begin, because of these risks.
     Reject(Vec<Finding>),
     /// Store this row unless one has the same kind and topic, and judge again. Another process may have been first.
@@ -215,17 +215,17 @@ impl Acceptance {
 impl Acceptances {
     /// Decides on a usage. `findings` has the risks of its server or topic.
     #[must_use]
-    pub fn judge(&self, usage: &Usage, mut findings: Vec<Finding>) -> Verdict {
+    pub fn judge(&self, usage: &Usage, mut findings: Vec<Finding>) -> RiskDecision {
         let has_begun = self.has_begun(usage);
         if let Usage::Handler { consumer, topic } = usage {
             if self.is_declared(consumer, topic) {
-                return Verdict::Proceed(Vec::new());
+                return RiskDecision::Proceed(Vec::new());
             }
             findings.extend(self.find_other_handler(consumer, topic, has_begun));
         }
         findings.retain(|finding| !self.is_accepted(&finding.risk));
         if !has_begun && !findings.is_empty() {
-            return Verdict::Reject(findings);
+            return RiskDecision::Reject(findings);
         }
         let row = usage.acceptance();
         let is_recorded = match usage {
@@ -234,8 +234,8 @@ impl Acceptances {
             _ => self.consumers(&row.kind, &row.topic).next().is_some(),
         };
         match is_recorded {
-            true => Verdict::Proceed(findings),
-            false => Verdict::Record(row),
+            true => RiskDecision::Proceed(findings),
+            false => RiskDecision::Record(row),
         }
     }
 
@@ -311,10 +311,10 @@ mod tests {
             topic: "placed".into(),
         };
         match rows.judge(&usage, Vec::new()) {
-            Verdict::Reject(_) => "rejected",
-            Verdict::Proceed(findings) if findings.is_empty() => "runs",
-            Verdict::Proceed(_) => "alerts",
-            Verdict::Record(row) => {
+            RiskDecision::Reject(_) => "rejected",
+            RiskDecision::Proceed(findings) if findings.is_empty() => "runs",
+            RiskDecision::Proceed(_) => "alerts",
+            RiskDecision::Record(row) => {
                 assert!(rows.0.insert(row));
                 start(rows, consumer)
             }
@@ -331,12 +331,12 @@ mod tests {
         let mut rows = Acceptances::default();
         let judge =
             |rows: &Acceptances, is_bound| rows.judge(&Usage::Transactions { is_bound }, findings.clone());
-        assert_eq!(judge(&rows, false), Verdict::Reject(findings.clone()));
-        assert_eq!(judge(&rows, true), Verdict::Proceed(findings.clone()));
+        assert_eq!(judge(&rows, false), RiskDecision::Reject(findings.clone()));
+        assert_eq!(judge(&rows, true), RiskDecision::Proceed(findings.clone()));
         rows.0.insert(Risk::MariaDbReplicas.acceptance());
-        assert_eq!(judge(&rows, false), Verdict::Reject(findings[1..].into()));
+        assert_eq!(judge(&rows, false), RiskDecision::Reject(findings[1..].into()));
         rows.0.insert(Risk::OnlineAlter.acceptance());
-        assert_eq!(judge(&rows, false), Verdict::Proceed(Vec::new()));
+        assert_eq!(judge(&rows, false), RiskDecision::Proceed(Vec::new()));
     }
 
     #[test]
@@ -379,10 +379,13 @@ mod tests {
         let findings = vec![finding(Risk::CompactedTopic { topic })];
         let mut rows = Acceptances(BTreeSet::from([Acceptance::new(EARLIER_QUEUE, "placed", "old")]));
         let judge = |rows: &Acceptances, consumer| rows.judge(&usage(consumer), findings.clone());
-        assert_eq!(judge(&rows, "new"), Verdict::Reject(findings.clone()));
-        assert_eq!(judge(&rows, "old"), Verdict::Record(usage("old").acceptance()));
+        assert_eq!(judge(&rows, "new"), RiskDecision::Reject(findings.clone()));
+        assert_eq!(
+            judge(&rows, "old"),
+            RiskDecision::Record(usage("old").acceptance())
+        );
         rows.0.insert(usage("old").acceptance());
-        assert_eq!(judge(&rows, "new"), Verdict::Proceed(findings.clone()));
+        assert_eq!(judge(&rows, "new"), RiskDecision::Proceed(findings.clone()));
     }
 
     #[test]

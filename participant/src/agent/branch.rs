@@ -11,8 +11,8 @@ use futures::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::database::{Database, ExternalBranch, TERMINATION_GRACE};
-use super::failure::Failure;
+use super::database::{AgentDatabase, ExternalBranch, TERMINATION_GRACE};
+use super::failure::FailureReply;
 use super::protocol::BranchReports;
 use super::reply::ScriptSet;
 use super::service::Service;
@@ -27,7 +27,7 @@ const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub(super) struct ScopeBranch {
-    pub(super) database: Arc<dyn Database>,
+    pub(super) database: Arc<dyn AgentDatabase>,
     pub(super) branch: Arc<ExternalBranch>,
 }
 
@@ -51,7 +51,7 @@ impl ScopeBranches {
 
     /// Returns the scripts for each database. It waits for none, because the work may not need the one that is down.
     pub(super) fn offer(&mut self, service: &Service) -> BTreeMap<String, Option<ScriptSet>> {
-        let mut offer = |database: &Arc<dyn Database>| {
+        let mut offer = |database: &Arc<dyn AgentDatabase>| {
             if self.offered.len() == MAX_OFFERS {
                 return None;
             }
@@ -83,22 +83,25 @@ impl ScopeBranches {
     }
 
     /// Gives a scope without branches an empty one, for whose commit its hooks can wait.
-    pub(super) async fn ensure_one(&self, service: &Service) -> Result<(), Failure> {
+    pub(super) async fn ensure_one(&self, service: &Service) -> Result<(), FailureReply> {
         if !self.begun.is_empty() {
             return Ok(());
         }
         let database = service.databases().open().first().copied().cloned();
         let database = database.ok_or_else(|| {
-            Failure::retry("a callee's after-commit hooks need an agent with an open database")
+            FailureReply::retry("a callee's after-commit hooks need an agent with an open database")
         })?;
         Ok(database.add_marker(&self.txn).await?)
     }
 
     /// Serves `branch`, which replaces the offer.
-    pub(super) async fn begin(&mut self, database: &Arc<dyn Database>) -> Result<ScriptSet, Failure> {
+    pub(super) async fn begin(
+        &mut self,
+        database: &Arc<dyn AgentDatabase>,
+    ) -> Result<ScriptSet, FailureReply> {
         let name = database.name();
         if self.find(&name).is_some() {
-            return Err(Failure::invalid(format!(
+            return Err(FailureReply::invalid(format!(
                 "this scope has enlisted another connection to the database `{name}`; use that one, or name the other \
                  database"
             )));
@@ -115,7 +118,7 @@ impl ScopeBranches {
     }
 
     /// Adds the offers that the SDK has taken to the transaction, withdraws the others, and records the receipts.
-    pub(super) async fn on_reported(&mut self, reports: BranchReports) -> Result<(), Failure> {
+    pub(super) async fn on_reported(&mut self, reports: BranchReports) -> Result<(), FailureReply> {
         let mut result = Ok(());
         for (name, report) in reports {
             let start = Duration::from_micros(report.start_us);
@@ -134,17 +137,17 @@ impl ScopeBranches {
     }
 
     /// Returns the branch that the SDK has named, whether it is begun or only offered.
-    pub(super) fn reported(&self, name: &str) -> Result<&ScopeBranch, Failure> {
+    pub(super) fn reported(&self, name: &str) -> Result<&ScopeBranch, FailureReply> {
         let offered = self.offered.get(name).map(|(offered, _)| offered);
         self.find(name).or(offered).ok_or_else(|| {
-            Failure::invalid(format!(
+            FailureReply::invalid(format!(
                 "the SDK reported a branch on `{name}`, but has no valid scripts for it"
             ))
         })
     }
 
     /// Returns whether one of the reported branches may have a snapshot that its later reads see.
-    pub(super) async fn may_have_snapshot(&self, reports: &BranchReports) -> Result<bool, Failure> {
+    pub(super) async fn may_have_snapshot(&self, reports: &BranchReports) -> Result<bool, FailureReply> {
         for (name, report) in reports {
             let ScopeBranch { database, branch } = self.reported(name)?;
             let has_statements = report.has_statements != Some(false);
@@ -174,7 +177,7 @@ impl ScopeBranches {
         tokio::spawn(join_all(all.map(|one| one.roll_back(has_ended))))
     }
 
-    async fn accept_offer(&mut self, name: &str, age: Option<Duration>) -> Result<(), Failure> {
+    async fn accept_offer(&mut self, name: &str, age: Option<Duration>) -> Result<(), FailureReply> {
         let Some((offered, work)) = self.offered.remove(name) else {
             return Ok(());
         };
@@ -191,7 +194,7 @@ impl ScopeBranches {
 }
 
 impl ScopeBranch {
-    fn scripts(&self) -> Result<ScriptSet, Failure> {
+    fn scripts(&self) -> Result<ScriptSet, FailureReply> {
         let Self { database, branch } = self;
         let store = database.scripts();
         let scripts = match branch.is_read_only {

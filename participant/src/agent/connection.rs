@@ -9,7 +9,7 @@ use synod_proto::net::Io;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::failure::Failure;
+use super::failure::FailureReply;
 use super::protocol::{NumberedRequest, Request, VERSION};
 use super::reply::{self, Reply, ScopeReport};
 use crate::random::random_id;
@@ -147,14 +147,14 @@ impl Client {
             .await)
     }
 
-    pub(super) async fn send(&mut self, result: Result<Reply, Failure>) -> Result<(), ConnectionClosed> {
+    pub(super) async fn send(&mut self, result: Result<Reply, FailureReply>) -> Result<(), ConnectionClosed> {
         self.reply(&result, None).await
     }
 
     /// Sends the reply to a transaction's `end`.
     pub(super) async fn send_end(
         &mut self,
-        result: Result<Reply, Failure>,
+        result: Result<Reply, FailureReply>,
         report: ScopeReport,
     ) -> Result<(), ConnectionClosed> {
         self.reply(&result, Some(&report)).await
@@ -164,7 +164,7 @@ impl Client {
     /// the connection's last, so no request ever gets two.
     async fn reply(
         &mut self,
-        result: &Result<Reply, Failure>,
+        result: &Result<Reply, FailureReply>,
         report: Option<&ScopeReport>,
     ) -> Result<(), ConnectionClosed> {
         if std::mem::take(&mut self.is_reply_due) {
@@ -191,7 +191,7 @@ impl Client {
         let text = format!("the agent has {max_clients} connections already; raise its `max_clients`");
         // Closing before the request has arrived would make the client's write fail, and hide the reason.
         _ = timeout(Duration::from_secs(1), self.receive()).await;
-        _ = self.send(Err(Failure::retry(text))).await;
+        _ = self.send(Err(FailureReply::retry(text))).await;
     }
 
     /// Lets an authenticated client finish its write. Otherwise that would fail, and hide the reason.
@@ -217,7 +217,7 @@ impl Client {
 
     /// Reports a violation of the protocol.
     pub(super) async fn reject(&mut self, problem: &str) -> ConnectionClosed {
-        _ = self.send(Err(Failure::invalid(problem))).await;
+        _ = self.send(Err(FailureReply::invalid(problem))).await;
         ConnectionClosed
     }
 }

@@ -70,7 +70,7 @@ impl ExternalBranch {
 }
 
 #[tonic::async_trait]
-pub(super) trait Database: Send + Sync {
+pub(super) trait AgentDatabase: Send + Sync {
     fn name(&self) -> String;
 
     fn resource(&self) -> ResourceId;
@@ -295,7 +295,7 @@ impl<S: Store> IdleBranch for UnverifiedBranch<S> {
 }
 
 #[tonic::async_trait]
-impl<S: Store> Database for SqlDatabase<S> {
+impl<S: Store> AgentDatabase for SqlDatabase<S> {
     fn name(&self) -> String {
         self.store.name()
     }

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::database::{Database, SqlDatabase, Store};
-use super::failure::Failure;
+use super::database::{AgentDatabase, SqlDatabase, Store};
+use super::failure::FailureReply;
 use super::served::ServedDatabase;
 use super::service::Service;
 use crate::error::{BoxError, is_retryable};
@@ -177,7 +177,7 @@ impl DatabaseList {
     }
 
     /// Returns the databases that are open, those that are available first.
-    pub(super) fn open(&self) -> Vec<&Arc<dyn Database>> {
+    pub(super) fn open(&self) -> Vec<&Arc<dyn AgentDatabase>> {
         let mut entries = Vec::from_iter(self.entries());
         entries.sort_by_key(|entry| (entry.health != DatabaseHealth::Available, entry.is_optional()));
         let served = entries.into_iter().filter_map(|entry| entry.served.as_ref());
@@ -185,21 +185,23 @@ impl DatabaseList {
     }
 
     /// Without a name, returns the only database.
-    pub(super) fn find(&self, name: Option<&str>) -> Result<Arc<ServedDatabase>, Failure> {
+    pub(super) fn find(&self, name: Option<&str>) -> Result<Arc<ServedDatabase>, FailureReply> {
         let is_meant = |entry: &&DatabaseEntry| name.map_or(self.0.len() == 1, |name| name == entry.name());
         let Some(entry) = self.entries().find(is_meant) else {
             let problem = name.map_or("no database is named".to_owned(), |name| {
                 format!("there is no database {name:?}")
             });
             let names = Vec::from_iter(self.entries().map(DatabaseEntry::name));
-            return Err(Failure::invalid(format!("{problem}; the agent has {names:?}")));
+            return Err(FailureReply::invalid(format!(
+                "{problem}; the agent has {names:?}"
+            )));
         };
         entry.served.clone().ok_or_else(|| {
             let problem = match &entry.health {
                 DatabaseHealth::Unavailable(problem) | DatabaseHealth::Rejected(problem) => problem,
                 DatabaseHealth::Opening | DatabaseHealth::Available => "it is still trying",
             };
-            Failure::retry(format!(
+            FailureReply::retry(format!(
                 "the agent has not opened the database `{}`: {problem}",
                 entry.name()
             ))
@@ -317,7 +319,7 @@ impl DatabaseTask {
         Ok(ServedDatabase::new(&self.service, database, relay))
     }
 
-    async fn connect(&self) -> Result<Arc<dyn Database>, BoxError> {
+    async fn connect(&self) -> Result<Arc<dyn AgentDatabase>, BoxError> {
         let (name, lock_timeout) = (self.settings.name.iter(), self.service.lock_timeout);
         let settings = &self.settings.connection;
         let limits = AgentLimits::for_total(settings.max_connections);
@@ -344,7 +346,7 @@ impl DatabaseTask {
         self.attach(store).await
     }
 
-    async fn attach(&self, store: impl Store) -> Result<Arc<dyn Database>, BoxError> {
+    async fn attach(&self, store: impl Store) -> Result<Arc<dyn AgentDatabase>, BoxError> {
         let resource = store.identity(None).await?.resource;
         self.update(|entry| entry.resource = Some(resource));
         let options = AttachOptions {

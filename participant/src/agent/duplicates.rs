@@ -12,7 +12,7 @@ use synod_participant_core::relay::MAX_READ_COUNT;
 use synod_proto::ids::UnixMillis;
 use tokio::time::Instant;
 
-use super::database::Database;
+use super::database::AgentDatabase;
 use crate::inbox::store::digest;
 use crate::inbox::{Delivery, database_unavailable};
 use crate::outbox::SendError;
@@ -22,7 +22,7 @@ use crate::stores::sql::scripts::MessageIdentity;
 const MAX_AGE: Duration = Duration::from_secs(2);
 
 pub(super) struct DuplicateFinder {
-    database: Arc<dyn Database>,
+    database: Arc<dyn AgentDatabase>,
     inbox: String,
     topic: String,
     /// The messages that are expected, each with its result once it has been looked up.
@@ -55,7 +55,7 @@ impl StoredRow {
 }
 
 impl DuplicateFinder {
-    pub(super) fn new(database: Arc<dyn Database>, inbox: &str, topic: &str) -> Self {
+    pub(super) fn new(database: Arc<dyn AgentDatabase>, inbox: &str, topic: &str) -> Self {
         Self {
             database,
             inbox: inbox.to_owned(),

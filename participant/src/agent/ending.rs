@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::app_error::AppError;
 use super::branch::ScopeBranch;
 use super::connection::{Client, ConnectionClosed};
-use super::failure::{Failure, FailureKind, Reason};
+use super::failure::{FailureKind, FailureReply, Reason};
 use super::protocol::{Headers, TIMER_SLACK};
 use super::reply::{Reply, ScopeReport};
 use crate::resource::LockHolder;
@@ -20,12 +20,12 @@ const BLOCKER_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Work that has failed, before the verdict on its scope.
 pub(super) struct FailedWork {
     result: WorkResult,
-    failure: Failure,
+    failure: FailureReply,
 }
 
-impl From<Failure> for FailedWork {
+impl From<FailureReply> for FailedWork {
     /// The agent has classified its own failures already, so an earlier failure of a call changes nothing about them.
-    fn from(failure: Failure) -> Self {
+    fn from(failure: FailureReply) -> Self {
         let result = match failure.error {
             FailureKind::Retry => WorkResult::Transient,
             FailureKind::InDoubt => WorkResult::InDoubt,
@@ -51,7 +51,7 @@ impl FailedWork {
         }
         Self {
             result,
-            failure: Failure::invalid(error),
+            failure: FailureReply::invalid(error),
         }
     }
 
@@ -63,14 +63,14 @@ impl FailedWork {
     }
 
     /// Returns the failure that states the scope's verdict.
-    pub(super) fn judge(self, txn: &TransactionHandle) -> Failure {
+    pub(super) fn judge(self, txn: &TransactionHandle) -> FailureReply {
         let verdict = txn.scope().judge(self.result);
         let mut failure = txn
             .scope()
             .error_for(&verdict)
-            .map_or(self.failure, Failure::from);
+            .map_or(self.failure, FailureReply::from);
         if verdict.retry.is_advised() && failure.error == FailureKind::Failed {
-            failure = Failure::retry(failure.message);
+            failure = FailureReply::retry(failure.message);
         }
         if verdict.retry == Retry::AfterOverload {
             failure.reason = Some(Reason::Overload);
@@ -86,7 +86,7 @@ impl FailedWork {
 pub(super) async fn send_end(
     client: &mut Client,
     txn: &TransactionHandle,
-    reply: Result<Reply, Failure>,
+    reply: Result<Reply, FailureReply>,
     headers: Option<Headers>,
 ) -> Result<(), ConnectionClosed> {
     let ran_step = txn.scope().may_have_run_step();
@@ -94,9 +94,13 @@ pub(super) async fn send_end(
 }
 
 /// Returns the cause of the application's error, if the agent knows it better.
-async fn find_cause(txn: &TransactionHandle, branches: &[ScopeBranch], error: &AppError) -> Option<Failure> {
+async fn find_cause(
+    txn: &TransactionHandle,
+    branches: &[ScopeBranch],
+    error: &AppError,
+) -> Option<FailureReply> {
     if txn.scope().remaining() <= TIMER_SLACK && error.has_waited_for_database() {
-        return Some(Failure::retry(error.as_unreachable()));
+        return Some(FailureReply::retry(error.as_unreachable()));
     }
     // The agent has terminated the application's connections, which makes their errors look transient.
     if txn.scope().remaining().is_zero() {
@@ -104,20 +108,20 @@ async fn find_cause(txn: &TransactionHandle, branches: &[ScopeBranch], error: &A
     }
     // Elsewhere, this error means that the server has become read-only.
     if txn.scope().is_read_only() && error.is_rejected_write() {
-        return Some(Failure::invalid(format!(
+        return Some(FailureReply::invalid(format!(
             "a read-only route cannot write: {error}"
         )));
     }
     for branch in branches {
         if error.is_lock_timeout() && has_waited_for_sibling(txn, branch).await {
             return Some(
-                Failure::invalid(format!("{error}; {}", Error::SiblingLock)).because(Reason::Sibling),
+                FailureReply::invalid(format!("{error}; {}", Error::SiblingLock)).because(Reason::Sibling),
             );
         }
     }
     for ScopeBranch { database, .. } in branches {
         if database.is_caused_by_switchover(error).await {
-            return Some(Failure::retry(error));
+            return Some(FailureReply::retry(error));
         }
     }
     None

@@ -19,8 +19,8 @@ const MAX_FAILURE_BYTES: usize = 16 << 10;
 
 /// The error in a reply.
 #[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(super) struct Failure {
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Failure"))]
+pub(super) struct FailureReply {
     pub(super) error: FailureKind,
     /// The HTTP status with which the application should respond.
     pub(super) status: u16,
@@ -56,7 +56,7 @@ pub(super) enum Reason {
     Expired,
 }
 
-impl Failure {
+impl FailureReply {
     pub(super) fn new(status: StatusCode, message: impl Display) -> Self {
         Self {
             error: match status {
@@ -109,7 +109,7 @@ impl Failure {
     }
 }
 
-impl<E: Error + 'static> From<E> for Failure {
+impl<E: Error + 'static> From<E> for FailureReply {
     fn from(error: E) -> Self {
         let mut failure = Self::new(
             http_status(&error as &(dyn Error + 'static)),

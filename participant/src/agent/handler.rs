@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::app_error::AppError;
 use super::connection::{Client, ConnectionClosed};
-use super::database::{Database, TERMINATION_GRACE};
-use super::failure::Failure;
+use super::database::{AgentDatabase, TERMINATION_GRACE};
+use super::failure::FailureReply;
 use super::protocol::{BarrierRequest, BranchReports, Request, Subject, Subscribe, TIMER_SLACK};
 use super::queue::{Job, JobResult, Worker, WorkerKind};
 use super::receipt::{Receipt, ReceiptTerms};
@@ -30,7 +30,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Serves `subscribe`.
-pub(super) async fn subscribe(service: &Service, request: Subscribe) -> Result<Worker, Failure> {
+pub(super) async fn subscribe(service: &Service, request: Subscribe) -> Result<Worker, FailureReply> {
     let default = match request.subject {
         Subject::Topic(_) => DEFAULT_HANDLER_TIMEOUT,
         Subject::Step(_) => crate::outbox::DEFAULT_TIMEOUT,
@@ -49,7 +49,7 @@ pub(super) async fn subscribe(service: &Service, request: Subscribe) -> Result<W
             WorkerKind::Transactional
         }
         (.., true) => {
-            return Err(Failure::invalid(
+            return Err(FailureReply::invalid(
                 "only a handler of single messages can be transactional",
             ));
         }
@@ -148,7 +148,7 @@ pub(super) async fn guard(
     let (barrier, row) = match client.attend(plan()).await? {
         Ok(BarrierPlan::Run(barrier, row)) => (barrier, row),
         Ok(BarrierPlan::Done(output)) => return client.send(Ok(done(&output))).await,
-        Err(error) => return client.send(Err(Failure::of_barrier(error))).await,
+        Err(error) => return client.send(Err(FailureReply::of_barrier(error))).await,
     };
     let handler = Handler::new(
         service,
@@ -166,22 +166,22 @@ pub(super) async fn guard(
     let reply = match (client.attend(plan()).await?, error) {
         (Ok(BarrierPlan::Done(output)), _) => Ok(done(&output)),
         (Ok(BarrierPlan::Run(..)), Some(error)) => Err(error.into()),
-        (Ok(BarrierPlan::Run(..)), None) => Err(Failure::invalid(
+        (Ok(BarrierPlan::Run(..)), None) => Err(FailureReply::invalid(
             "the handler reported success, but committed nothing; it must enlist its database",
         )),
         (Err(BarrierError::Resource(cause)), _) if may_have_committed => {
-            Err(Failure::barrier_in_doubt(cause))
+            Err(FailureReply::barrier_in_doubt(cause))
         }
-        (Err(error), _) => Err(Failure::of_barrier(error)),
+        (Err(error), _) => Err(FailureReply::of_barrier(error)),
     };
     client.send(reply).await
 }
 
-fn handler_timeout(timeout_ms: Option<u64>, default: Duration) -> Result<Duration, Failure> {
+fn handler_timeout(timeout_ms: Option<u64>, default: Duration) -> Result<Duration, FailureReply> {
     match timeout_ms {
         None => Ok(default),
         Some(timeout_ms @ 1..=MAX_TIMEOUT_MS) => Ok(Duration::from_millis(timeout_ms)),
-        Some(timeout_ms) => Err(Failure::invalid(format!(
+        Some(timeout_ms) => Err(FailureReply::invalid(format!(
             "the handler's timeout is {timeout_ms} ms, but must be between 1 ms and 24 hours"
         ))),
     }
@@ -189,7 +189,7 @@ fn handler_timeout(timeout_ms: Option<u64>, default: Duration) -> Result<Duratio
 
 struct Handler<'a> {
     service: &'a Service,
-    database: &'a Arc<dyn Database>,
+    database: &'a Arc<dyn AgentDatabase>,
     /// `None` for a confirm or cancel, which has no transaction.
     record: Option<Record<'a>>,
     timeout: Duration,
@@ -211,7 +211,7 @@ struct EndRequest {
 impl<'a> Handler<'a> {
     fn new(
         service: &'a Service,
-        database: &'a Arc<dyn Database>,
+        database: &'a Arc<dyn AgentDatabase>,
         record: Option<Record<'a>>,
         timeout: Duration,
     ) -> Self {
@@ -276,10 +276,10 @@ impl<'a> Handler<'a> {
                         asks_for_next: next == Some(true),
                     });
                 }
-                _ if self.has_expired() => Err(Failure::invalid(self.timed_out())),
+                _ if self.has_expired() => Err(FailureReply::invalid(self.timed_out())),
                 Request::Branch { database } => client.attend(self.begin(database.as_deref())).await?,
                 Request::Output { output } => self.set_output(output),
-                _ => Err(Failure::invalid(
+                _ => Err(FailureReply::invalid(
                     "this handler is not part of a global transaction, so it has no calls, steps or locks; a consumer has them \
                      with the option `transactional`",
                 )),
@@ -337,16 +337,16 @@ impl<'a> Handler<'a> {
     }
 
     /// Serves `branch`, which replaces the offer.
-    async fn begin(&mut self, name: Option<&str>) -> Result<Reply, Failure> {
+    async fn begin(&mut self, name: Option<&str>) -> Result<Reply, FailureReply> {
         let record = self
             .record
-            .ok_or_else(|| Failure::invalid("a confirm or cancel has no transaction to enlist in"))?;
+            .ok_or_else(|| FailureReply::invalid("a confirm or cancel has no transaction to enlist in"))?;
         let is_other = name.is_some_and(|name| name != self.database.name());
         if is_other {
             self.service.database(name)?;
         }
         if is_other || self.has_requested_branch {
-            return Err(Failure::invalid(
+            return Err(FailureReply::invalid(
                 "a handler can enlist only one connection, to the database that records it",
             ));
         }
@@ -370,15 +370,15 @@ impl<'a> Handler<'a> {
     }
 
     /// Returns an `end` script that also stores the result of a try.
-    fn set_output(&self, output: String) -> Result<Reply, Failure> {
+    fn set_output(&self, output: String) -> Result<Reply, FailureReply> {
         let (Some(Record::Barrier(barrier, id, row)), Some(enlistment)) = (self.record, self.enlistment)
         else {
-            return Err(Failure::invalid(
+            return Err(FailureReply::invalid(
                 "only the handler of a barrier has an output, and it must enlist its database",
             ));
         };
         if output.len() > MAX_MESSAGE_BODY_BYTES {
-            return Err(Failure::invalid(format!(
+            return Err(FailureReply::invalid(format!(
                 "the result of a try has at most {MAX_MESSAGE_BODY_BYTES} bytes"
             )));
         }

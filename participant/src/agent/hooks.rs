@@ -9,7 +9,7 @@ use synod_proto::codec;
 use synod_proto::ids::{BranchId, ResourceId};
 use synod_proto::session::Outcome;
 
-use super::failure::Failure;
+use super::failure::FailureReply;
 use super::reply::{Reply, ResolvedOutcome, millis};
 use super::service::Service;
 use crate::session::HookFailure;
@@ -27,15 +27,15 @@ pub(super) fn issue_ticket(scope: &Scope) -> Reply {
 }
 
 /// Serves `await_commit`.
-pub(super) async fn await_commit(service: &Service, ticket: &str) -> Result<Reply, Failure> {
+pub(super) async fn await_commit(service: &Service, ticket: &str) -> Result<Reply, FailureReply> {
     let branches = read_ticket(ticket)
-        .ok_or_else(|| Failure::invalid("the ticket is not one from the reply to `end`"))?;
+        .ok_or_else(|| FailureReply::invalid("the ticket is not one from the reply to `end`"))?;
     let session = service.participant()?.session();
     if let Some((_, resource)) = branches
         .iter()
         .find(|(_, resource)| session.attached_cluster_id(*resource).is_none())
     {
-        return Err(Failure::retry(format!(
+        return Err(FailureReply::retry(format!(
             "this agent has not attached the ticket's database {resource}"
         )));
     }
@@ -48,7 +48,7 @@ pub(super) async fn await_commit(service: &Service, ticket: &str) -> Result<Repl
 }
 
 /// Serves `hook_failed`.
-pub(super) fn count_failure(service: &Service, has_expired: bool) -> Result<Reply, Failure> {
+pub(super) fn count_failure(service: &Service, has_expired: bool) -> Result<Reply, FailureReply> {
     let failure = if has_expired {
         HookFailure::Expired
     } else {

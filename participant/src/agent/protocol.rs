@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::app_error::AppError;
-use super::failure::Failure;
+use super::failure::FailureReply;
 use crate::call::RouteMode;
 use crate::steps::{Phase, StepId};
 use crate::transaction::TransactionHandle;
@@ -155,7 +155,7 @@ impl RouteFields {
         }
     }
 
-    pub(super) fn apply_to(&self, txn: &TransactionHandle) -> Result<(), Failure> {
+    pub(super) fn apply_to(&self, txn: &TransactionHandle) -> Result<(), FailureReply> {
         if let Some(route) = self.route.as_deref().filter(|route| !route.is_empty()) {
             txn.scope().set_route_name(route);
         }

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::app_error::AppError;
-use super::database::{Database, Running};
+use super::database::{AgentDatabase, Running};
 use super::reply::JobDescription;
 use super::workers::{CountGuard, WorkerTracker};
 use crate::error::BoxError;
@@ -72,7 +72,7 @@ type Pickup = oneshot::Sender<()>;
 
 /// The jobs of one topic or step.
 pub(super) struct JobQueue {
-    pub(super) database: Arc<dyn Database>,
+    pub(super) database: Arc<dyn AgentDatabase>,
     sender: mpsc::Sender<(Job, Pickup)>,
     receiver: Mutex<mpsc::Receiver<(Job, Pickup)>>,
     workers: WorkerTracker,
@@ -127,7 +127,7 @@ impl Worker {
 }
 
 impl JobQueue {
-    pub(super) fn new(database: Arc<dyn Database>, closed: CancellationToken) -> Arc<Self> {
+    pub(super) fn new(database: Arc<dyn AgentDatabase>, closed: CancellationToken) -> Arc<Self> {
         let (sender, receiver) = mpsc::channel(1);
         Arc::new(Self {
             database,

@@ -3,6 +3,10 @@
 use crate::random::random_u64s;
 use crate::stores::sql::scripts::ScriptStore;
 
+/// The values of [`ScriptStore::needs_confirmation_sql`], which the query adds to the sum.
+const WITHOUT_STANDBYS: u64 = 0;
+const WITH_STANDBYS: u64 = 1;
+
 /// Two random numbers, whose sum the server returns after the `end` script. Each set of scripts has its own.
 #[derive(Clone, Copy)]
 pub(super) struct ReceiptTerms([u64; 2]);
@@ -32,9 +36,10 @@ impl ReceiptTerms {
 
     pub(super) fn check(self, reported: &str) -> Receipt {
         let sum: u64 = self.0.iter().sum();
-        match reported.parse::<u64>() {
-            Ok(value) if value == sum => Receipt::Durable,
-            Ok(value) if value == sum + 1 => Receipt::DurableOnPrimary,
+        let reported = reported.parse::<u64>().ok();
+        match reported.and_then(|value| value.checked_sub(sum)) {
+            Some(WITHOUT_STANDBYS) => Receipt::Durable,
+            Some(WITH_STANDBYS) => Receipt::DurableOnPrimary,
             _ => Receipt::Invalid,
         }
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use synod_proto::ids::Gtid;
 
-use super::failure::Failure;
+use super::failure::FailureReply;
 use super::protocol::Headers;
 use crate::inbox::Delivery;
 use crate::steps::{Phase, StepId};
@@ -187,14 +187,18 @@ pub(super) struct ScopeReport {
 }
 
 /// Returns the reply to the request with this number as one line of JSON, followed by the bodies of its messages.
-pub(super) fn encode(seq: u64, result: &Result<Reply, Failure>, report: Option<&ScopeReport>) -> Vec<u8> {
+pub(super) fn encode(
+    seq: u64,
+    result: &Result<Reply, FailureReply>,
+    report: Option<&ScopeReport>,
+) -> Vec<u8> {
     #[derive(Serialize)]
     struct Line<'a> {
         seq: u64,
         #[serde(flatten)]
         reply: Option<&'a Reply>,
         #[serde(flatten)]
-        failure: Option<&'a Failure>,
+        failure: Option<&'a FailureReply>,
         #[serde(flatten)]
         report: Option<&'a ScopeReport>,
     }

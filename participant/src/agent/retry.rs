@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::StatusCode;
 use synod_proto::limits::DEFAULT_DEADLINE_MS;
 
-use super::failure::{Failure, Reason};
+use super::failure::{FailureReply, Reason};
 use super::protocol::{Begin, RetryRequest};
 use super::reply::{Reply, millis};
 use super::service::Service;
@@ -14,7 +14,7 @@ use crate::transaction::retry::{DEFAULT_TIMEOUT, MAX_ATTEMPTS_AFTER_STEP, next_d
 use crate::transaction::{RetryOptions, TransactionOptions};
 
 /// Returns the deadline of an attempt, which ends no later than the time for all attempts.
-pub(super) fn attempt_deadline(begin: &Begin) -> Result<Duration, Failure> {
+pub(super) fn attempt_deadline(begin: &Begin) -> Result<Duration, FailureReply> {
     let deadline_ms = begin.deadline_ms.unwrap_or(DEFAULT_DEADLINE_MS);
     TransactionOptions::default()
         .deadline(Duration::from_millis(deadline_ms))
@@ -26,7 +26,7 @@ pub(super) fn attempt_deadline(begin: &Begin) -> Result<Duration, Failure> {
     if remaining_ms == 0 {
         let message =
             format!("the transaction's timeout of {timeout_ms} ms expired before this attempt began");
-        return Err(Failure::new(StatusCode::GATEWAY_TIMEOUT, message).because(Reason::Deadline));
+        return Err(FailureReply::new(StatusCode::GATEWAY_TIMEOUT, message).because(Reason::Deadline));
     }
     Ok(Duration::from_millis(deadline_ms.min(remaining_ms)))
 }

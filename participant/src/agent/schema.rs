@@ -5,7 +5,7 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema as _, Schema, SchemaGenerator, json_schema};
 use serde_json::{Map, Value, json};
 
-use super::failure::Failure;
+use super::failure::FailureReply;
 use super::protocol::{NumberedRequest, VERSION};
 use super::reply::{Reply, ScopeReport};
 use crate::steps::Phase;
@@ -53,7 +53,7 @@ fn reply_definitions() -> Map<String, Value> {
     let mut generator = settings.into_generator();
     let variants = Reply::json_schema(&mut generator).to_value();
     let report = ScopeReport::json_schema(&mut generator).to_value();
-    let failure = generator.subschema_for::<Failure>();
+    let failure = generator.subschema_for::<FailureReply>();
 
     let mut definitions = generator.take_definitions(true);
     for variant in variants["anyOf"].as_array().unwrap() {
@@ -67,7 +67,7 @@ fn reply_definitions() -> Map<String, Value> {
     );
     // A shutdown sends the reply to `end` in place of any other.
     definitions.insert(
-        "ErrorReply".to_owned(),
+        "FailureReply".to_owned(),
         json!({ "allOf": [failure, reference("ScopeReport")] }),
     );
     for (op, successes) in REPLIES {

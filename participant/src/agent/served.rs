@@ -11,8 +11,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::database::{Database, Running};
-use super::failure::Failure;
+use super::database::{AgentDatabase, Running};
+use super::failure::FailureReply;
 use super::protocol::Subject;
 use super::queue::{JobQueue, LINGER, StepSink};
 use super::service::Service;
@@ -34,7 +34,7 @@ type QueueMap = BTreeMap<Subject, (Arc<JobQueue>, AbortOnDropHandle<()>)>;
 
 pub(super) struct ServedDatabase {
     pub(super) name: String,
-    pub(super) database: Arc<dyn Database>,
+    pub(super) database: Arc<dyn AgentDatabase>,
     /// Names the inbox and the steps.
     service: String,
     /// Cancelled when the database is removed, or the agent shuts down.
@@ -49,7 +49,7 @@ pub(super) struct ServedDatabase {
 }
 
 impl ServedDatabase {
-    pub(super) fn new(service: &Service, database: Arc<dyn Database>, relay: Running) -> Arc<Self> {
+    pub(super) fn new(service: &Service, database: Arc<dyn AgentDatabase>, relay: Running) -> Arc<Self> {
         let metrics = match service.has_metrics.load(Ordering::Relaxed) {
             true => *database.metrics(),
             false => MessageMetrics::combine(std::iter::empty::<&MessageMetrics>()),
@@ -88,12 +88,12 @@ impl ServedDatabase {
     }
 
     /// Stores a step's subscription, without which it could be neither confirmed nor cancelled.
-    pub(super) async fn subscribe_step(&self, step: &str) -> Result<(), Failure> {
+    pub(super) async fn subscribe_step(&self, step: &str) -> Result<(), FailureReply> {
         if !self.steps.lock().await.contains(step) {
             let queue = step_queue(&self.service, step);
             check_name("step", step)
                 .and(check_name("step", &queue.topic))
-                .map_err(Failure::invalid)?;
+                .map_err(FailureReply::invalid)?;
             self.database.subscribe(queue).await?;
             let mut known = self.steps.lock().await;
             if known.len() < MAX_SUBJECTS {
@@ -104,12 +104,12 @@ impl ServedDatabase {
     }
 
     /// Returns the queue of a topic or step. Unless the topic has a source, its messages come from the database's own outbox.
-    pub(super) async fn subscribe(&self, subject: Subject) -> Result<Arc<JobQueue>, Failure> {
+    pub(super) async fn subscribe(&self, subject: Subject) -> Result<Arc<JobQueue>, FailureReply> {
         let mut queues = self.queues.lock().await;
         if let Some((queue, _)) = queues.get(&subject) {
             return Ok(queue.clone());
         } else if queues.len() >= MAX_SUBJECTS {
-            return Err(Failure::invalid(format!(
+            return Err(FailureReply::invalid(format!(
                 "an agent serves at most {MAX_SUBJECTS} topics and steps in a database"
             )));
         }
@@ -147,7 +147,7 @@ impl ServedDatabase {
         Ok(queue)
     }
 
-    pub(super) async fn add_source(&self, topic: &str, open: OpenSource) -> Result<Inbox, Failure> {
+    pub(super) async fn add_source(&self, topic: &str, open: OpenSource) -> Result<Inbox, FailureReply> {
         self.has_source.store(true, Ordering::Relaxed);
         let queue = JobQueue::new(self.database.clone(), self.closed.clone());
         let handler = TopicHandler::new(queue.clone(), &self.service, topic);
@@ -162,7 +162,9 @@ impl ServedDatabase {
             .insert(subject, (queue, feeding))
             .is_some()
         {
-            return Err(Failure::invalid(format!("the topic `{topic}` has two sources")));
+            return Err(FailureReply::invalid(format!(
+                "the topic `{topic}` has two sources"
+            )));
         }
         self.metrics().add_inbox(&inbox);
         Ok(inbox)

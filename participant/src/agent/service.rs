@@ -11,9 +11,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::database::{Database, TERMINATION_GRACE};
+use super::database::{AgentDatabase, TERMINATION_GRACE};
 use super::databases::{DatabaseList, Databases};
-use super::failure::Failure;
+use super::failure::FailureReply;
 use super::served::ServedDatabase;
 use crate::locks::{Lease, LeaseOptions, LockError};
 use crate::outbox::check_name;
@@ -116,9 +116,11 @@ impl Service {
         open.wait().await;
     }
 
-    pub(super) fn participant(&self) -> Result<&Participant, Failure> {
+    pub(super) fn participant(&self) -> Result<&Participant, FailureReply> {
         let text = "the agent has no coordinator, so it runs no global transactions; set its SYNOD_ENDPOINTS";
-        self.participant.as_ref().ok_or_else(|| Failure::invalid(text))
+        self.participant
+            .as_ref()
+            .ok_or_else(|| FailureReply::invalid(text))
     }
 
     pub(super) fn databases(&self) -> Arc<DatabaseList> {
@@ -126,16 +128,17 @@ impl Service {
     }
 
     /// Without a name, returns the only database.
-    pub(super) fn database(&self, name: Option<&str>) -> Result<Arc<ServedDatabase>, Failure> {
+    pub(super) fn database(&self, name: Option<&str>) -> Result<Arc<ServedDatabase>, FailureReply> {
         self.databases().find(name)
     }
 
     /// Serves `published`.
-    pub(super) fn on_published(&self, database: Option<&str>, topics: &[String]) -> Result<(), Failure> {
+    pub(super) fn on_published(&self, database: Option<&str>, topics: &[String]) -> Result<(), FailureReply> {
         for topic in topics {
-            check_name("topic", topic).map_err(Failure::invalid)?;
+            check_name("topic", topic).map_err(FailureReply::invalid)?;
         }
-        let wake = |database: &dyn Database| topics.iter().for_each(|topic| database.on_published(topic));
+        let wake =
+            |database: &dyn AgentDatabase| topics.iter().for_each(|topic| database.on_published(topic));
         let databases = self.databases();
         if database.is_some() {
             wake(&*databases.find(database)?.database);

@@ -17,7 +17,7 @@ use super::branch::ScopeBranches;
 use super::connection::{Client, ConnectionClosed};
 use super::database::TERMINATION_GRACE;
 use super::ending::{FailedWork, send_end};
-use super::failure::{Failure, FailureKind};
+use super::failure::{FailureKind, FailureReply};
 use super::protocol::{Begin, BranchReports, Headers, Request, RouteFields, UndoneWork};
 use super::reply::{JobDescription, Reply, ResolvedOutcome, millis};
 use super::service::Service;
@@ -69,7 +69,7 @@ enum WorkEnd {
     Prepared,
     Failed(AppError),
     /// One of its branches cannot join the transaction, or the transaction is a deadlock's victim.
-    Rejected(Failure),
+    Rejected(FailureReply),
 }
 
 /// How an initiator's scope has ended.
@@ -79,14 +79,14 @@ pub(super) enum InitiatorEnd {
     },
     CommitFailed(Error),
     /// With the application's own error, unless the agent has failed the work.
-    WorkFailed(Failure, Option<AppError>),
+    WorkFailed(FailureReply, Option<AppError>),
 }
 
 impl InitiatorEnd {
-    pub(super) fn into_reply(self, txn: &TransactionHandle) -> Result<Reply, Failure> {
+    pub(super) fn into_reply(self, txn: &TransactionHandle) -> Result<Reply, FailureReply> {
         match self {
             Self::Committed { visible } => Ok(Reply::Committed { visible }),
-            Self::CommitFailed(error) => Err(FailedWork::from(Failure::from(error)).judge(txn)),
+            Self::CommitFailed(error) => Err(FailedWork::from(FailureReply::from(error)).judge(txn)),
             Self::WorkFailed(failure, _) => Err(failure),
         }
     }
@@ -193,8 +193,8 @@ pub(super) async fn run_initiator(
 }
 
 /// Serves `resolve`.
-pub(super) async fn resolve(service: &Service, gtid: &str) -> Result<Reply, Failure> {
-    let gtid: Gtid = gtid.parse().map_err(Failure::invalid)?;
+pub(super) async fn resolve(service: &Service, gtid: &str) -> Result<Reply, FailureReply> {
+    let gtid: Gtid = gtid.parse().map_err(FailureReply::invalid)?;
     let outcome = match service.participant()?.resolve(gtid).await? {
         true => ResolvedOutcome::Committed,
         false => ResolvedOutcome::Aborted,
@@ -213,7 +213,7 @@ pub(super) async fn join(
 ) -> Result<(), ConnectionClosed> {
     let _open = service.track_transaction();
     let accepted = service.participant().and_then(|participant| {
-        let method = Method::from_bytes(method.as_bytes()).map_err(Failure::invalid)?;
+        let method = Method::from_bytes(method.as_bytes()).map_err(FailureReply::invalid)?;
         participant
             .accept_call(&method, &header_map(&headers))?
             .ok_or_else(|| {
@@ -248,7 +248,7 @@ pub(super) async fn join(
     });
     let (served, headers) = accepted.serve_to_completion(working, Clone::clone).await;
     if let (CalleeEnd::Prepared, Err(error)) = (&end, served) {
-        end = CalleeEnd::Failed(Failure::from(error).into());
+        end = CalleeEnd::Failed(FailureReply::from(error).into());
     }
     let needs_ticket = work.needs_ticket;
     let (branches, _) = work.close();
@@ -375,7 +375,7 @@ impl<'a> Work<'a> {
         error: Option<AppError>,
         branches: BranchReports,
         undone: UndoneWork,
-    ) -> Result<WorkEnd, Failure> {
+    ) -> Result<WorkEnd, FailureReply> {
         let reported = self.branches.on_reported(branches).await;
         let scope = self.txn.scope();
         scope.on_work_ended();
@@ -395,7 +395,7 @@ impl<'a> Work<'a> {
         Ok(WorkEnd::Prepared)
     }
 
-    fn on_undone(&self, undone: UndoneWork) -> Result<(), Failure> {
+    fn on_undone(&self, undone: UndoneWork) -> Result<(), FailureReply> {
         for call in &undone.calls {
             self.txn
                 .on_savepoint_rollback(SavepointWork::Call(call_id(call)?));
@@ -420,7 +420,7 @@ impl<'a> Work<'a> {
     }
 
     /// Returns `None` for a request that does not belong in this scope.
-    async fn handle(&mut self, request: Request) -> Result<Option<Reply>, Failure> {
+    async fn handle(&mut self, request: Request) -> Result<Option<Reply>, FailureReply> {
         // These two complete something that has begun, which the abort must know about.
         if !matches!(request, Request::Result { .. } | Request::Tried { .. }) {
             self.txn.scope().check_victim()?;
@@ -472,7 +472,7 @@ impl<'a> Work<'a> {
                 let finish = self
                     .tries
                     .remove(&id)
-                    .ok_or_else(|| Failure::invalid(format!("no try {id} is open")))?;
+                    .ok_or_else(|| FailureReply::invalid(format!("no try {id} is open")))?;
                 match &error.map(AppError::labelled) {
                     Some(error) => finish(Err(error))?,
                     None => finish(Ok(output.map(RawValue::from_string).transpose()?))?,
@@ -484,10 +484,10 @@ impl<'a> Work<'a> {
         }))
     }
 
-    fn on_pool_wait(&self, database: Option<&str>, holders: &[String]) -> Result<Reply, Failure> {
+    fn on_pool_wait(&self, database: Option<&str>, holders: &[String]) -> Result<Reply, FailureReply> {
         let database = &self.service.database(database)?.database;
         let holders = holders.iter().take(MAX_POOL_HOLDERS).map(|gtid| gtid.parse());
-        let holders = holders.collect::<Result<_, _>>().map_err(Failure::invalid)?;
+        let holders = holders.collect::<Result<_, _>>().map_err(FailureReply::invalid)?;
         let age = self.branches.opened_at.elapsed();
         let delay = (age / POOL_WAIT_AGE_DIVISOR).clamp(STALL_TIME, MAX_POOL_WAIT_DELAY);
         database.report_pool_wait(self.txn, holders, delay + POOL_WAIT_SLACK);
@@ -496,8 +496,8 @@ impl<'a> Work<'a> {
         })
     }
 
-    fn begin_call(&mut self, method: &str, target: &str) -> Result<Reply, Failure> {
-        let method = Method::from_bytes(method.as_bytes()).map_err(Failure::invalid)?;
+    fn begin_call(&mut self, method: &str, target: &str) -> Result<Reply, FailureReply> {
+        let method = Method::from_bytes(method.as_bytes()).map_err(FailureReply::invalid)?;
         let call = self.txn.start_call(&method, target)?;
         let mut headers = header_strings(&call.headers());
         // The agent records no spans of its own, and passes the application's trace on.
@@ -519,11 +519,11 @@ impl<'a> Work<'a> {
         status: Option<u16>,
         votes: Option<String>,
         error: Option<AppError>,
-    ) -> Result<Reply, Failure> {
+    ) -> Result<Reply, FailureReply> {
         let call = self
             .calls
             .remove(&call_id(id)?)
-            .ok_or_else(|| Failure::invalid(format!("no call {id} is open")))?;
+            .ok_or_else(|| FailureReply::invalid(format!("no call {id} is open")))?;
         let headers = header_map(
             &votes
                 .map(|votes| (VOTES_HEADER.to_string(), votes))
@@ -549,7 +549,11 @@ impl<'a> Work<'a> {
         Ok(Reply::Empty {})
     }
 
-    async fn begin_try(&mut self, database: Option<&str>, request: TryRequest) -> Result<Reply, Failure> {
+    async fn begin_try(
+        &mut self,
+        database: Option<&str>,
+        request: TryRequest,
+    ) -> Result<Reply, FailureReply> {
         let served = self.service.database(database)?;
         let subscribing = served.subscribe_step(&request.step);
         let subscribed = timeout(self.txn.scope().remaining(), subscribing).await;
@@ -562,16 +566,16 @@ impl<'a> Work<'a> {
         Ok(Reply::Try { id, key })
     }
 
-    async fn lock(&mut self, name: String, branches: &BranchReports) -> Result<Reply, Failure> {
+    async fn lock(&mut self, name: String, branches: &BranchReports) -> Result<Reply, FailureReply> {
         let txn = self
             .initiator
-            .ok_or_else(|| Failure::invalid("only the initiator of a transaction can take a lock"))?;
+            .ok_or_else(|| FailureReply::invalid("only the initiator of a transaction can take a lock"))?;
         if txn.scope().is_read_only() {
-            return Err(Failure::invalid("a read-only route cannot take a lock"));
+            return Err(FailureReply::invalid("a read-only route cannot take a lock"));
         }
         if !self.locks.contains_key(&name) {
             if self.branches.may_have_snapshot(branches).await? {
-                return Err(Failure::invalid(LOCK_AFTER_SNAPSHOT));
+                return Err(FailureReply::invalid(LOCK_AFTER_SNAPSHOT));
             }
             let acquiring = async {
                 let lock = self
@@ -594,22 +598,22 @@ impl<'a> Work<'a> {
     }
 }
 
-fn lock_failure(error: LockError) -> Failure {
+fn lock_failure(error: LockError) -> FailureReply {
     let is_transient = matches!(
         error,
         LockError::Lost(_) | LockError::Overloaded(_) | LockError::Unavailable(_)
     );
-    let failure = Failure::from(error);
+    let failure = FailureReply::from(error);
     match is_transient && failure.error != FailureKind::Retry {
-        true => Failure::retry(failure.message),
+        true => FailureReply::retry(failure.message),
         false => failure,
     }
 }
 
-fn call_id(text: &str) -> Result<CallId, Failure> {
+fn call_id(text: &str) -> Result<CallId, FailureReply> {
     text.parse()
         .map(CallId)
-        .map_err(|_| Failure::invalid(format!("{text:?} is not the id of a call")))
+        .map_err(|_| FailureReply::invalid(format!("{text:?} is not the id of a call")))
 }
 
 /// Leaves out what is not a valid header. The library then reports a missing one.

@@ -10,7 +10,7 @@ use super::app_error::AppError;
 use super::connection::{Client, ConnectionClosed};
 use super::database::TERMINATION_GRACE;
 use super::ending::send_end;
-use super::failure::{Failure, FailureKind, Reason};
+use super::failure::{FailureKind, FailureReply, Reason};
 use super::queue::{Job, JobResult, Worker};
 use super::service::Service;
 use super::transaction::{InitiatorEnd, run_initiator};
@@ -89,7 +89,7 @@ async fn begin(service: &Service, worker: &Worker, job: &Job) -> Result<Transact
     })
 }
 
-fn classify(failure: &Failure, error: Option<&AppError>) -> SendError {
+fn classify(failure: &FailureReply, error: Option<&AppError>) -> SendError {
     let reason = &failure.message;
     match error {
         Some(error) if error.permanent => SendError::permanent(error),

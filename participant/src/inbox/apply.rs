@@ -1,7 +1,6 @@
 //! Applies a batch of deliveries in one local transaction: deduplicates them, runs their handlers, and commits.
 
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,17 +9,15 @@ use synod_participant_core::inbox::{BatchError, DeduplicationRow, HandlerInput, 
 use tokio::time::{Instant, timeout_at};
 use tracing::Instrument as _;
 
+use super::errors::{classify_commit_error, classify_handler_error, database_unavailable};
 use super::hung::{HungHandlers, panicked};
-use super::store::{InboxStore, digest};
+use super::identity::variant;
+use super::store::InboxStore;
 use super::transactional::{self, TransactionalHandler};
 use super::{Delivery, ExternalHandler, HandlerTransaction, KEPT_TRANSACTION};
 use crate::confinement::{WorkKind, confine};
-#[cfg(any(feature = "postgres", feature = "mysql"))]
-use crate::error::sql::{is_fault_of_handler, is_rejected_login, read_cause};
-use crate::error::text::error_message;
-use crate::error::{BoxError, ErrorClass};
+use crate::error::BoxError;
 use crate::outbox::SendError;
-use crate::resource::{ResourceError, RetryAdvice};
 use crate::trace::{PendingSpan, spans};
 use crate::transaction::Attached;
 
@@ -208,61 +205,4 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     }
     committed.map_err(|error| failed(None, classify_commit_error(&error)))?;
     Ok(duplicate_count)
-}
-
-/// Returns the identity under which a message is deduplicated if another one has taken its id, so that it too is applied
-/// once when it is forced.
-pub(crate) fn variant(delivery: &Delivery) -> Delivery {
-    let mut variant = delivery.clone();
-    variant.body = format!("{:x}\0{}", digest(delivery), delivery.id).into();
-    variant.id = format!("synod-conflict-{:016x}", digest(&variant));
-    variant
-}
-
-/// Determines whether a handler's error counts as an attempt.
-#[must_use]
-pub fn classify_handler_error(error: BoxError) -> SendError {
-    let error = ResourceError::from_driver_error(error).map_or_else(|error| error, BoxError::from);
-    if let Some(error) = error.downcast_ref::<SendError>() {
-        return error.clone();
-    }
-    let reason = error_message(&*error);
-    #[cfg(any(feature = "postgres", feature = "mysql"))]
-    if read_cause(&*error, |cause| {
-        cause.as_database_error().is_some_and(is_rejected_login)
-    }) == Some(true)
-    {
-        return SendError::unavailable(format!("the handler cannot log in to a database: {reason}"));
-    }
-    match is_transient(&*error) {
-        true => SendError::unavailable(format!("the handler got a retryable error: {reason}")),
-        false => SendError::rejected(reason),
-    }
-}
-
-fn classify_commit_error(error: &ResourceError) -> SendError {
-    match is_transient(error) {
-        true => database_unavailable(error),
-        // The handler violated a deferred constraint, ended the transaction, or ignored an error that had ended it.
-        false => SendError::rejected(format!("cannot commit the handler's transaction: {error}")),
-    }
-}
-
-pub(crate) fn database_unavailable(error: &ResourceError) -> SendError {
-    SendError::unavailable(format!("the inbox's database is unavailable: {error}"))
-}
-
-/// Returns whether the same work may succeed later: after a lock wait, a conflict or an outage.
-fn is_transient(error: &(dyn Error + 'static)) -> bool {
-    #[cfg(any(feature = "postgres", feature = "mysql"))]
-    if read_cause(error, is_fault_of_handler) == Some(true) {
-        return false;
-    }
-    match crate::error::caused_by::<ResourceError>(error) {
-        None => ErrorClass::of(error) == ErrorClass::Transient,
-        // `RolledBack` means that the handler ignored an earlier error, or abandoned a query.
-        Some(ResourceError::RolledBack { .. }) => false,
-        Some(ResourceError::Closed) => true,
-        Some(error) => error.retry_advice() != RetryAdvice::Permanent,
-    }
 }

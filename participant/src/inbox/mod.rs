@@ -70,8 +70,10 @@
     allow(unreachable_pub, reason = "`simulation` exports it")
 )]
 mod apply;
+mod errors;
 mod external;
 mod hung;
+mod identity;
 mod intake;
 #[cfg(feature = "kafka")]
 mod source_facts;
@@ -85,7 +87,8 @@ mod worker;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod simulation {
-    pub use crate::inbox::apply::{apply, classify_handler_error};
+    pub use crate::inbox::apply::apply;
+    pub use crate::inbox::errors::classify_handler_error;
 }
 
 use std::collections::BTreeMap;
@@ -119,8 +122,12 @@ pub use synod_proto::message::Delivery;
 pub use transaction::HandlerTransaction;
 
 #[cfg(feature = "agent")]
-pub(crate) use apply::{SHARED_TRANSACTION_TIMEOUT, database_unavailable, variant};
+pub(crate) use apply::SHARED_TRANSACTION_TIMEOUT;
+#[cfg(feature = "agent")]
+pub(crate) use errors::database_unavailable;
 pub(crate) use external::ExternalHandler;
+#[cfg(feature = "agent")]
+pub(crate) use identity::variant;
 #[cfg(feature = "kafka")]
 pub(crate) use source_facts::SourceFacts;
 pub(crate) use transaction::KEPT_TRANSACTION;

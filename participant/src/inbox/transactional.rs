@@ -15,8 +15,9 @@ use synod_proto::history::MESSAGE_LABEL;
 use synod_proto::ids::Gtid;
 use tokio::time::{sleep, timeout};
 
-use super::apply::{classify_handler_error, database_unavailable, variant};
+use super::errors::{classify_handler_error, database_unavailable};
 use super::hung::HungHandlers;
+use super::identity::variant;
 use super::store::BaseStore as _;
 use super::{Delivery, InboxStore};
 use crate::error::text::error_message;

@@ -3,6 +3,9 @@
 //! | file | contents |
 //! |---|---|
 //! | `initiator.rs` | [`Transaction`]: begin, commit and abort |
+//! | `options.rs` | [`TransactionOptions`] |
+//! | `commit.rs` | the two phases of a commit, and their errors |
+//! | `committed.rs`, `in_doubt.rs` | [`Committed`] and [`InDoubt`], two results of a commit |
 //! | `outcome.rs` | [`TransactionOutcome`]: what an initiator knows, even if its commit was cancelled |
 //! | `handle.rs` | [`TransactionHandle`]: the operations that initiators and handlers have in common |
 //! | `database.rs` | [`Attached`], an attached database |
@@ -27,6 +30,8 @@
 mod admission;
 mod branch;
 mod claims;
+mod commit;
+mod committed;
 mod database;
 mod deadlock;
 mod ending;
@@ -36,8 +41,10 @@ mod expiry;
 mod external;
 mod handle;
 mod hooks;
+mod in_doubt;
 mod initiator;
 mod internal_branch;
+mod options;
 mod outcome;
 mod pending;
 mod prepare;
@@ -53,13 +60,16 @@ mod step;
 
 pub use branch::BranchTransaction;
 pub(crate) use branch::IdleTransaction;
+pub use committed::Committed;
 pub use database::{AsDatabase, Attached};
 pub(crate) use ending::WorkFailure;
 pub use error::Error;
 pub use handle::TransactionHandle;
+pub use in_doubt::InDoubt;
 #[cfg(feature = "agent")]
 pub(crate) use initiator::LOCK_AFTER_SNAPSHOT;
-pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};
+pub use initiator::Transaction;
+pub use options::TransactionOptions;
 pub use outcome::TransactionOutcome;
 pub(crate) use pending::PendingCall;
 #[cfg(feature = "agent")]

@@ -3,14 +3,7 @@
 use crate::support::{assert_no_errors, files, read, root, section, table_rows, test_names};
 
 /// Inline code that starts with one of these is a path from the root of the repository.
-const PATH_PREFIXES: [&str; 6] = [
-    "coordinator/",
-    "examples/",
-    "findings/",
-    "participant/",
-    "proto/",
-    "tests/",
-];
+const PATH_PREFIXES: [&str; 5] = ["coordinator/", "examples/", "participant/", "proto/", "tests/"];
 
 #[test]
 fn every_guarantee_has_conditions_and_tests_that_run() {

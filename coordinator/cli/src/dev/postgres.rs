@@ -4,7 +4,7 @@ use super::random_secret;
 use crate::exit::{CliError, ExitKind};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use synod_conformance::PrivateServer;
+use synod_servers::PrivateServer;
 
 /// The conventional port, after that of the agent.
 pub(super) const DEFAULT_PORT: u16 = 7405;

@@ -17,7 +17,7 @@ use crate::resource::{
 };
 use crate::stores::sql::enlistment::Fingerprints;
 use crate::stores::sql::scripts::Scripts;
-use crate::stores::sql::{Enlistment, remaining_ms};
+use crate::stores::sql::{Enlistment, Fingerprint, remaining_ms};
 
 /// A database whose branches and handlers run on the application's own pool. Use it wherever a store is expected: attach it, and
 /// give it to the builders of an outbox, an inbox, steps and a barrier. Cheap to clone.
@@ -71,7 +71,7 @@ impl<S: SqlDatabase, D: Driver> DriverDatabase<S, D> {
         &self.pool
     }
 
-    pub(super) async fn fingerprint(&self) -> Result<[i64; 2], ResourceError> {
+    pub(super) async fn fingerprint(&self) -> Result<Fingerprint, ResourceError> {
         self.fingerprints.get().await
     }
 

@@ -15,7 +15,7 @@ use crate::confinement::{WorkKind, confine, outside};
 use crate::error::driver::{into_sqlx, register};
 use crate::random::random_u64;
 use crate::resource::{LockHolder, ResourceError, WaitSource};
-use crate::stores::sql::{Slot, Slots};
+use crate::stores::sql::{PoolSlot, Slots};
 
 /// The least time that the driver gets after the wait for a slot, because it may have to log in.
 const MIN_LOGIN_TIME: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ pub(super) struct ApplicationPool<D> {
 /// A connection of the application's pool. Dropping it closes the connection instead of returning it.
 pub(super) struct BorrowedConnection<D: Driver> {
     connection: Option<D::Pooled>,
-    _slot: Slot,
+    _slot: PoolSlot,
 }
 
 impl<D: Driver> ApplicationPool<D> {

@@ -4,14 +4,14 @@ use sqlx::MySqlConnection;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 
 use super::server;
-use crate::stores::sql::{Driver, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
+use crate::stores::sql::{LoginProtocol, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
 
 /// Lets the server ask for the password itself, as it does for IAM tokens, PAM and LDAP.
 const CLEARTEXT: &str = "enable-cleartext-plugin";
 
 const TLS_ADVICE: &str = "`ssl-mode=verify_identity`";
 
-pub(super) const DRIVER: Driver<MySqlConnection> = Driver {
+pub(super) const DRIVER: LoginProtocol<MySqlConnection> = LoginProtocol {
     schemes: ["mysql", "mariadb"],
     needs_database: true,
     parameters: &[

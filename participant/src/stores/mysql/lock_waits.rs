@@ -212,7 +212,7 @@ async fn open_transactions(
 ///
 /// Once a marker's lock is listed, a page split can copy it to the gap before the marker, unless its branch runs at
 /// `READ COMMITTED`. The next marker of the same transaction may fall into that gap, whereas those of a retry do not. See
-/// `findings/mysql-skip-locked-lets-a-prepared-insert-block-other-inserts.sh`.
+/// `tests/findings/mysql-skip-locked-lets-a-prepared-insert-block-other-inserts.sh`.
 async fn is_requested_by_work(
     connection: &mut PooledConnection<MySqlConnection>,
     waiter_id: u64,

@@ -266,7 +266,7 @@ struct MySqlInner {
     usage: server::Usage,
     data_loss: sql::DataLossPolicy,
     foreign: sql::ForeignBranches,
-    connector: Arc<sql::Connector<MySqlConnection>>,
+    connector: Arc<sql::DatabaseConnector<MySqlConnection>>,
     name: String,
     transaction_sql: transaction_sql::TransactionSql,
     sql_store: Arc<SqlStore<MySqlConnection>>,

@@ -153,9 +153,12 @@ impl MySqlOptions {
     /// - [`ResourceError::Invalid`] if the server or role is unsuitable, or if the tables or routines are neither
     ///   those of this build nor of a compatible release. The message says what to change.
     pub async fn open(self, url: &str) -> Result<MySqlDatabase, ResourceError> {
-        let connector = sql::Connector::from_url(DRIVER, url, &self.after_connect)?;
+        let connector = sql::DatabaseConnector::from_url(DRIVER, url, &self.after_connect)?;
         let is_pool_used = self.agent_limits.is_none();
-        tokio::spawn(sql::Connector::maintain(Arc::downgrade(&connector), is_pool_used));
+        tokio::spawn(sql::DatabaseConnector::maintain(
+            Arc::downgrade(&connector),
+            is_pool_used,
+        ));
         self.open_with(connector).await
     }
 
@@ -169,13 +172,13 @@ impl MySqlOptions {
     /// # Errors
     /// Same as [`open`](Self::open).
     pub async fn open_pool(self, pool: &MySqlPool) -> Result<MySqlDatabase, ResourceError> {
-        let connector = sql::Connector::from_pool(DRIVER, pool, &self.after_connect)?;
+        let connector = sql::DatabaseConnector::from_pool(DRIVER, pool, &self.after_connect)?;
         self.open_with(Arc::new(connector)).await
     }
 
     async fn open_with(
         self,
-        connector: Arc<sql::Connector<MySqlConnection>>,
+        connector: Arc<sql::DatabaseConnector<MySqlConnection>>,
     ) -> Result<MySqlDatabase, ResourceError> {
         let pool = &connector.pool;
         let options = pool.connect_options();

@@ -26,8 +26,8 @@ use crate::stores::sql::scripts::{
     AppliedMessages, BarrierSql, JoinedScripts, MessageIdentity, Record, ScriptStore, Scripts, oldest_time,
 };
 use crate::stores::sql::{
-    BranchName, ConnectionOwner, DEDUP_TIME_COLUMNS, Enlistment, SqlValue, Statement, dedup_times_sql,
-    horizon_sql, in_lock_order, statement, time_value,
+    BranchName, ConnectionOwner, DEDUP_TIME_COLUMNS, Enlistment, Fingerprint, SqlValue, Statement,
+    dedup_times_sql, horizon_sql, in_lock_order, statement, time_value,
 };
 
 /// An expression that fails with error 1242. The agent then finds the reason in the handler's rows.
@@ -195,7 +195,7 @@ impl ScriptStore for MySqlDatabase {
     }
 
     /// The default database does not matter, because the scripts name the agent's.
-    async fn fingerprint(&self) -> Result<[i64; 2], ResourceError> {
+    async fn fingerprint(&self) -> Result<Fingerprint, ResourceError> {
         self.inner
             .sql_store
             .read_fingerprint(format!("SELECT {LOGIN_FINGERPRINT}, {}", server_fingerprint()))

@@ -12,7 +12,8 @@ use super::server::IS_READ_ONLY;
 use super::{termination, xid};
 use crate::stores::sql::ConnectionOwner::{self, Application, Library};
 use crate::stores::sql::{
-    BranchName, Enlistment, SAVEPOINT, SystemTables, insert_marker_if_sql, insert_marker_sql, release_sql,
+    BranchName, Enlistment, Fingerprint, SAVEPOINT, SystemTables, insert_marker_if_sql, insert_marker_sql,
+    release_sql,
 };
 
 /// The messages by which the agent recognizes two failed checks, since all checks have the same error number.
@@ -154,7 +155,7 @@ impl TransactionSql {
                     require(&self.session_checks(enlistment, branch.is_some())),
                     format!("@synod.id = {}", enlistment.tag),
                     self.assign_changed_variables(|name| format!("@synod.{name} = @@{name}")),
-                    format!("@synod.server = {}", enlistment.fingerprint[1]),
+                    format!("@synod.server = {}", enlistment.fingerprint.server),
                 ];
                 // This follows the deadline, which releases all earlier locks.
                 let isolation = branch.map_or_else(String::new, |_| self.publish_isolation(enlistment.tag));
@@ -190,7 +191,7 @@ impl TransactionSql {
     }
 
     fn session_checks(&self, enlistment: Enlistment, is_branch: bool) -> Vec<SessionCheck> {
-        let [login, server] = enlistment.fingerprint;
+        let Fingerprint { login, server } = enlistment.fingerprint;
         let mut checks = vec![writable_server(), same_server(server), logged_session()];
         if !self.is_role_shared {
             checks.push(same_login(login));

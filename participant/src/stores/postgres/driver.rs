@@ -3,9 +3,9 @@
 use sqlx::PgConnection;
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 
-use crate::stores::sql::{Driver, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
+use crate::stores::sql::{LoginProtocol, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
 
-pub(super) const DRIVER: Driver<PgConnection> = Driver {
+pub(super) const DRIVER: LoginProtocol<PgConnection> = LoginProtocol {
     schemes: ["postgres", "postgresql"],
     needs_database: false,
     parameters: &[

@@ -241,7 +241,7 @@ impl std::fmt::Debug for PostgresDatabase {
 
 struct PostgresInner {
     options: PostgresOptions,
-    connector: Arc<sql::Connector<PgConnection>>,
+    connector: Arc<sql::DatabaseConnector<PgConnection>>,
     name: String,
     transaction_sql: transaction_sql::TransactionSql,
     foreign: sql::ForeignBranches,

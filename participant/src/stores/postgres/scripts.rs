@@ -21,8 +21,9 @@ use crate::stores::sql::scripts::{
     AppliedMessages, BarrierSql, JoinedScripts, MessageIdentity, Record, ScriptStore, Scripts, oldest_time,
 };
 use crate::stores::sql::{
-    BranchName, ConnectionOwner, Enlistment, Replication as _, ReplicationError, SqlConnection as _,
-    SqlValue, Statement, in_lock_order, statement, termination_delay_ms, time_value, with_timeout,
+    BranchName, ConnectionOwner, Enlistment, Fingerprint, Replication as _, ReplicationError,
+    SqlConnection as _, SqlValue, Statement, in_lock_order, statement, termination_delay_ms, time_value,
+    with_timeout,
 };
 
 /// Returns the query for the expressions that `synod_end_work` and the `begin` script evaluate.
@@ -141,7 +142,7 @@ impl TransactionSql {
     fn begin_messages(&self, enlistment: Enlistment, inbox: &str, deliveries: &[Delivery]) -> String {
         let Enlistment {
             tag,
-            fingerprint: [_, server],
+            fingerprint: Fingerprint { server, .. },
             left_ms,
         } = enlistment;
         let mut settings = vec![
@@ -194,7 +195,7 @@ impl ScriptStore for PostgresDatabase {
         self.inner.sql_store.health_check()
     }
 
-    async fn fingerprint(&self) -> Result<[i64; 2], ResourceError> {
+    async fn fingerprint(&self) -> Result<Fingerprint, ResourceError> {
         self.inner
             .sql_store
             .read_fingerprint(fingerprint_sql(self.inner.options.role.is_some()))
@@ -284,7 +285,7 @@ impl ScriptStore for PostgresDatabase {
     }
 
     async fn confirm_prepare(&self, enlistment: Enlistment) -> Result<(), ResourceError> {
-        let [_, server] = enlistment.fingerprint;
+        let server = enlistment.fingerprint.server;
         let mut connection = self.inner.sql_store.connections.acquire_reserved().await?;
         let found = with_timeout(connection.run_script(format!("SELECT {SERVER_FINGERPRINT}"))).await?;
         if found.value() != Some(&SqlValue::Integer(server)) {

@@ -92,7 +92,7 @@ impl TransactionSql {
             //
             // This calls no routine of Synod's, because the session may have a role without access to them.
             Application(enlistment) => {
-                let [_, server] = enlistment.fingerprint;
+                let server = enlistment.fingerprint.server;
                 let mut setup = vec![
                     self.set_time_limits(owner, left_ms, gtid),
                     lock_tag(enlistment.tag),
@@ -165,7 +165,7 @@ impl TransactionSql {
             // A script has no prepared statements, so it always sets the role. The function checks the tag and the
             // login, inserts a branch's commit marker, and raises `synchronous_commit`.
             Application(enlistment) => {
-                let [login, _] = enlistment.fingerprint;
+                let login = enlistment.fingerprint.login;
                 let role = self
                     .role
                     .as_deref()

@@ -9,8 +9,8 @@ use synod_proto::ids::{ClusterId, ResourceId};
 use tokio::time::Instant;
 
 use super::dialect::Dialect;
-use super::leases::SqlLeases;
-use super::server_check::ServerCheck;
+use super::messages::leases::SqlLeases;
+use super::pool::server_check::ServerCheck;
 use super::{
     CheckSettings, ConnectionPool, OpenMode, PooledConnection, QueryResult, Replication, SqlConnection,
     Statement, SystemTables, now, with_timeout,

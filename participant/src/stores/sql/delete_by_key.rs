@@ -4,13 +4,14 @@
 //! the row that follows it, a key prefix locks the uncommitted rows that share it, and for a list of keys MariaDB may
 //! scan the table in spite of an index hint.
 
-use super::{SqlValue, Statement, SystemDatabase, statement};
+use super::statement;
+use super::{SqlValue, Statement, SystemDatabase};
 use crate::resource::ResourceError;
 
 /// Deletes the committed rows that meet the condition, in one transaction, and returns their number.
 ///
 /// The condition must select a bounded number of rows. It is evaluated without locks, and is not checked again.
-pub(super) async fn delete_by_key(
+pub(in crate::stores) async fn delete_by_key(
     database: &dyn SystemDatabase,
     table: &str,
     primary_key: &[&str],

@@ -1,118 +1,85 @@
 //! Code shared by the SQL resource managers. Statements on Synod's system tables are written once for all
 //! databases, with `?` placeholders.
 
-mod audit_log;
-mod barrier;
-mod branch_name;
-mod checkout;
-mod commit_marker;
+mod branches;
 mod connection;
-mod connection_cell;
-mod connector;
-mod copies;
 mod database;
 mod delete_by_key;
 mod dialect;
-#[cfg(feature = "driver")]
-pub(crate) mod enlistment;
-mod foreign_branches;
-#[cfg(feature = "agent")]
-mod health;
-mod hint_connection;
-mod inbox;
-mod leases;
-mod ledger;
-mod lock_waits;
-mod outbox;
-mod outbox_rows;
-mod polls;
+mod messages;
 mod pool;
-mod primary;
-mod probe;
-mod read_bound;
-mod rebind;
-mod replication;
-mod risks;
-mod savepoint;
 mod schema;
-#[cfg(all(test, feature = "agent"))]
-pub(super) mod script_samples;
-#[cfg(feature = "driver")]
-pub(crate) mod scripts;
-mod server_check;
-mod slots;
 mod statement;
-mod steps;
-mod tables;
-mod termination;
-mod timeouts;
-mod url;
-mod waiting_rows;
-mod work;
 
-pub(super) use barrier::{barrier_row, prune_barrier, state_name};
-pub(super) use branch_name::BranchName;
-pub(super) use commit_marker::{committed, forget, has_commit_marker, select_marker_sql};
+pub(super) use branches::barrier::{barrier_row, prune_barrier, state_name};
+pub(super) use branches::branch_name::BranchName;
+pub(super) use branches::commit_marker::{committed, forget, has_commit_marker, select_marker_sql};
 #[cfg(feature = "mysql")]
-pub(super) use commit_marker::{insert_marker_if_sql, insert_marker_sql};
+pub(super) use branches::commit_marker::{insert_marker_if_sql, insert_marker_sql};
+#[cfg(feature = "driver")]
+pub(crate) use branches::enlistment;
+pub(super) use branches::foreign_branches::ForeignBranches;
+pub(crate) use branches::lock_waits::BranchTag;
+pub(super) use branches::lock_waits::{LockOwner, LockPoller, LockViews, ServerWait, local_session};
+pub(super) use branches::replication::Replication;
+#[cfg(feature = "postgres")]
+pub(crate) use branches::replication::ReplicationError;
+pub use branches::savepoint::Savepoint;
+#[cfg(all(test, feature = "agent"))]
+pub(super) use branches::script_samples;
+#[cfg(feature = "driver")]
+pub(crate) use branches::scripts;
+pub(super) use branches::steps::{insert_intent, list_intents, take_intent};
+pub(super) use branches::termination::termination_delay_ms;
+#[cfg(any(feature = "postgres", feature = "driver"))]
+pub(super) use branches::work::error_code;
+#[cfg(feature = "postgres")]
+pub(super) use branches::work::is_deallocated;
+pub(super) use branches::work::{ConnectionOwner, SAVEPOINT, release_sql, work_error};
+#[cfg(any(feature = "mysql", feature = "driver"))]
+pub(crate) use branches::work::{Enlistment, Fingerprint};
 #[cfg(feature = "postgres")]
 pub(super) use connection::escape_nul;
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
-pub(super) use connection_cell::ConnectionCell;
-#[cfg(feature = "sea-orm")]
-pub(super) use connection_cell::SharedConnection;
-pub(super) use connector::{AfterConnect, Connector};
 pub(crate) use database::AgentLimits;
 pub(super) use database::{MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
 pub(super) use dialect::Dialect;
-pub(super) use foreign_branches::ForeignBranches;
-pub(super) use hint_connection::HINT_CHECK_INTERVAL;
-pub(super) use inbox::{
+pub(super) use messages::inbox::{
     DEDUP_TIME_COLUMNS, dedup_times_sql, horizon_sql, in_lock_order, prune, transaction_of,
 };
-pub(crate) use lock_waits::BranchTag;
-pub(super) use lock_waits::{LockOwner, LockPoller, LockViews, ServerWait, local_session};
-pub(super) use outbox::SqlOutboxTables;
+pub(super) use messages::outbox::SqlOutboxTables;
 #[cfg(feature = "postgres")]
-pub(super) use outbox_rows::encode_headers;
-pub(super) use outbox_rows::{MESSAGE_COLUMNS, in_queue, is_on_side, published_values};
+pub(super) use messages::outbox_rows::encode_headers;
+pub(super) use messages::outbox_rows::{MESSAGE_COLUMNS, in_queue, is_on_side, published_values};
+#[cfg(feature = "postgres")]
+pub(super) use messages::read_bound::MAX_BLOCKERS;
+pub(super) use messages::read_bound::{BoundUse, ServerBound};
 pub(crate) use pool::DEFAULT_LOCK_TIMEOUT;
+pub(super) use pool::connection_cell::ConnectionCell;
+#[cfg(feature = "sea-orm")]
+pub(super) use pool::connection_cell::SharedConnection;
+pub(super) use pool::connector::{AfterConnect, DatabaseConnector};
+pub(super) use pool::hint_connection::HINT_CHECK_INTERVAL;
+pub(super) use pool::server_check::{CheckSettings, DataLossPolicy, ServerAccess};
+#[cfg(feature = "driver")]
+pub(super) use pool::slots::PoolSlot;
+pub(super) use pool::slots::Slots;
+pub(super) use pool::timeouts::{timeout_error, with_timeout};
+pub(super) use pool::url::{LoginProtocol, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
 pub(super) use pool::{
     ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, QueryFuture, Quota, SessionSql,
 };
+pub(super) use schema::rebind::rebind;
 #[cfg(feature = "postgres")]
-pub(super) use read_bound::MAX_BLOCKERS;
-pub(super) use read_bound::{BoundUse, ServerBound};
-pub(super) use rebind::rebind;
-pub(super) use replication::Replication;
-#[cfg(feature = "postgres")]
-pub(crate) use replication::ReplicationError;
-#[cfg(feature = "postgres")]
-pub(super) use risks::{SELECT_ACCEPTANCES, decode_acceptances};
-pub use savepoint::Savepoint;
+pub(super) use schema::risks::{SELECT_ACCEPTANCES, decode_acceptances};
+pub(crate) use schema::tables::SystemTables;
+pub(super) use schema::tables::record_restore_count;
 #[cfg(feature = "mysql")]
 pub(super) use schema::with_checksum;
 pub(super) use schema::{Migrations, Migrator, OpenMode, SchemaVersion};
-pub(super) use server_check::{CheckSettings, DataLossPolicy, ServerAccess};
-#[cfg(feature = "driver")]
-pub(super) use slots::Slot;
-pub(super) use slots::Slots;
 #[cfg(feature = "postgres")]
 pub(super) use statement::unindexed;
 pub(super) use statement::{MessageSql, Statement, duration_value, statement, time_value};
-pub(super) use steps::{insert_intent, list_intents, take_intent};
-pub(crate) use tables::SystemTables;
-pub(super) use tables::record_restore_count;
-pub(super) use termination::termination_delay_ms;
-pub(super) use timeouts::{timeout_error, with_timeout};
-pub(super) use url::{Driver, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
-#[cfg(any(feature = "mysql", feature = "driver"))]
-pub(crate) use work::Enlistment;
-#[cfg(any(feature = "postgres", feature = "driver"))]
-pub(super) use work::error_code;
-#[cfg(feature = "postgres")]
-pub(super) use work::is_deallocated;
-pub(super) use work::{ConnectionOwner, SAVEPOINT, release_sql, work_error};
 
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{Gtid, UnixMillis};

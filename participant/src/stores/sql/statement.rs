@@ -9,7 +9,7 @@ use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::{Failure, Partitions, Queue, ReadRequest, RowId};
 
 /// Maximum number of rows that one statement names. MySQL allows 65,535 parameters.
-pub(super) const MAX_STATEMENT_ROWS: usize = 1024;
+pub(in crate::stores) const MAX_STATEMENT_ROWS: usize = 1024;
 
 /// The end of the year 9999, the last time that every database can store. Later times are stored as this one.
 const MAX_TIME: UnixMillis = UnixMillis(253_402_300_799_999);

@@ -3,11 +3,15 @@
 mod attempts;
 mod completions;
 
+use super::lease::YIELD_AFTER_SILENCE;
+use super::operations::{MAX_OPERATION_BACKOFF, MAX_READ_PAUSE};
 use super::*;
 use SendErrorKind::{Interrupted, Permanent, Rejected, Unavailable};
 use alloc::string::{String, ToString};
 use alloc::{format, vec};
+use bytes::Bytes;
 use synod_proto::ids::Sequence;
+use synod_proto::message::{Delivery, SendError, SendErrorKind};
 
 /// The id is the sequence number.
 fn message(sequence: u64, key: &str) -> QueuedMessage {

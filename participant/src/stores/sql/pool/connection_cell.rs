@@ -1,0 +1,70 @@
+//! Holds the connection of a local transaction.
+//!
+//! sqlx runs statements through `&mut`. SeaORM runs them through `&`, and its savepoints outlive any borrow, so it needs the
+//! connection behind a shared lock. `Deref` cannot return a reference into a lock. The cell therefore moves the connection to
+//! the place that its current user needs.
+
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+use sqlx::Connection;
+
+use crate::stores::sql::PooledConnection;
+
+const IN_USE: &str = "the transaction's connection is in use by one of its SeaORM savepoints or streams";
+
+/// Empty while the connection is elsewhere, and once the transaction has ended.
+pub(in crate::stores) type SharedConnection<C> = tokio::sync::Mutex<Option<PooledConnection<C>>>;
+
+pub(in crate::stores) struct ConnectionCell<C: Connection> {
+    exclusive: Mutex<Option<PooledConnection<C>>>,
+    /// After [`get`](Self::get), until the next use through `&mut`.
+    borrowed: OnceLock<PooledConnection<C>>,
+    shared: OnceLock<Arc<SharedConnection<C>>>,
+}
+
+impl<C: Connection> ConnectionCell<C> {
+    pub(in crate::stores) fn new(connection: PooledConnection<C>) -> Self {
+        Self {
+            exclusive: Mutex::new(Some(connection)),
+            borrowed: OnceLock::new(),
+            shared: OnceLock::new(),
+        }
+    }
+
+    pub(in crate::stores) fn get(&self) -> &PooledConnection<C> {
+        self.borrowed
+            .get_or_init(|| self.take_unborrowed().expect(IN_USE))
+    }
+
+    pub(in crate::stores) fn get_mut(&mut self) -> &mut PooledConnection<C> {
+        let connection = self.take().expect(IN_USE);
+        let exclusive = self.exclusive.get_mut().unwrap_or_else(PoisonError::into_inner);
+        exclusive.insert(connection)
+    }
+
+    /// Returns `None` if the connection was taken before, or a savepoint is running a statement. It is then closed when the last
+    /// savepoint is dropped.
+    pub(in crate::stores) fn take(&mut self) -> Option<PooledConnection<C>> {
+        self.borrowed.take().or_else(|| self.take_unborrowed())
+    }
+
+    /// Returns the lock behind which the connection is from now on, unless it is borrowed.
+    #[cfg(feature = "sea-orm")]
+    pub(in crate::stores) fn share(&self) -> Arc<SharedConnection<C>> {
+        let shared = self.shared.get_or_init(Arc::default);
+        let mut exclusive = self.exclusive.lock().unwrap_or_else(PoisonError::into_inner);
+        if exclusive.is_some()
+            && let Ok(mut place) = shared.try_lock()
+        {
+            *place = exclusive.take();
+        }
+        shared.clone()
+    }
+
+    fn take_unborrowed(&self) -> Option<PooledConnection<C>> {
+        let mut exclusive = self.exclusive.lock().unwrap_or_else(PoisonError::into_inner);
+        exclusive
+            .take()
+            .or_else(|| self.shared.get()?.try_lock().ok()?.take())
+    }
+}

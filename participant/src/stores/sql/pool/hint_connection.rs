@@ -1,0 +1,59 @@
+//! The right to a connection that waits for [hints](crate::outbox::store::Hints). Messages are delivered without it, so it
+//! gives way to all other work.
+
+use std::time::Duration;
+
+use sqlx::Connection;
+use tokio::time::Instant;
+
+use super::slots::PoolSlot;
+use crate::stores::sql::{ConnectionPool, SqlConnection, SqlStore};
+
+/// Interval at which such a connection is checked, which also keeps firewalls and the server from ending it.
+pub(in crate::stores) const HINT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Counts against the limit of the connections for messages.
+pub(in crate::stores) struct HintPermit<'a, C: Connection> {
+    store: &'a SqlStore<C>,
+    granted_at: Instant,
+    _slot: PoolSlot,
+}
+
+impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
+where
+    C::Options: Sync,
+{
+    /// Returns `None` if the process or the server has no connection to spare.
+    pub(in crate::stores) async fn hint_permit(&self) -> Option<HintPermit<'_, C>> {
+        let pool = &self.messaging_connections;
+        if pool.max_connections == 1 || self.is_server_full() {
+            return None;
+        }
+        Some(HintPermit {
+            _slot: pool.working.acquire(None).await,
+            store: self,
+            granted_at: Instant::now(),
+        })
+    }
+
+    fn is_server_full(&self) -> bool {
+        let is_refused = |pool: &ConnectionPool<C>| pool.state().refusal.is_some();
+        is_refused(&self.connections) || is_refused(&self.messaging_connections)
+    }
+}
+
+impl<C: Connection + SqlConnection + Sync + 'static> HintPermit<'_, C>
+where
+    C::Options: Sync,
+{
+    /// Returns the options of the latest login, with the current credentials.
+    pub(in crate::stores) fn connect_options(&self) -> C::Options {
+        self.store.connections.connector.current_options()
+    }
+
+    /// Returns false if the connection belongs to a previous user, or if the server has refused a more important one.
+    pub(in crate::stores) fn is_valid(&self) -> bool {
+        let connector = &self.store.connections.connector;
+        !connector.is_outdated(self.granted_at.elapsed()) && !self.store.is_server_full()
+    }
+}
