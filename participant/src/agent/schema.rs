@@ -67,7 +67,7 @@ fn reply_definitions() -> Map<String, Value> {
     );
     // A shutdown sends the reply to `end` in place of any other.
     definitions.insert(
-        "FailureReply".to_owned(),
+        "ErrorReply".to_owned(),
         json!({ "allOf": [failure, reference("ScopeReport")] }),
     );
     for (op, successes) in REPLIES {
