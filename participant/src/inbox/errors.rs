@@ -3,11 +3,7 @@
 use std::error::Error;
 
 #[cfg(any(feature = "postgres", feature = "mysql"))]
-use crate::error::sql::is_fault_of_handler;
-#[cfg(any(feature = "postgres", feature = "mysql"))]
-use crate::error::sql::is_rejected_login;
-#[cfg(any(feature = "postgres", feature = "mysql"))]
-use crate::error::sql::read_cause;
+use crate::error::sql::{is_fault_of_handler, is_rejected_login, read_cause};
 use crate::error::text::error_message;
 use crate::error::{BoxError, ErrorClass};
 use crate::outbox::SendError;
