@@ -153,11 +153,16 @@ impl MessageService {
 
     /// Waits until every message of this sender has been acknowledged, except the scheduled ones.
     pub async fn wait_until_drained(&self) {
-        eventually(&format!("{}'s outbox is empty", self.name()), async || {
-            let is_empty = |queue: &QueueStatus| queue.pending_count + queue.dead_count == 0;
-            self.outbox().await?.iter().all(is_empty).then_some(())
-        })
-        .await;
+        // The limit is on a stall, because the whole backlog's duration depends on the machine.
+        let mut remaining = u64::MAX;
+        while remaining > 0 {
+            remaining = eventually(&format!("{}'s outbox shrinks", self.name()), async || {
+                let stored = |queue: &QueueStatus| queue.pending_count + queue.dead_count;
+                let count = self.outbox().await?.iter().map(stored).sum();
+                (count < remaining).then_some(count)
+            })
+            .await;
+        }
     }
 
     /// Returns the texts that this receiver has applied for a sender's key, or `None` if it does not respond.

@@ -57,6 +57,10 @@ const ROW_BYTES: usize = 24;
 /// A crash loses the writes since the last sync, and the position with them. So they are fetched again.
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 
+/// A change of a row replaces about 16 KiB of pages, which redb reuses only after a sync. So the store also syncs after one change
+/// per this many bytes of its size limit, when such pages take an eighth of it.
+const FILE_BYTES_PER_UNSYNCED_CHANGE: u64 = 128 << 10;
+
 /// Keeps a write transaction short after a limit was lowered.
 const MAX_DELETIONS_PER_WRITE: usize = 2_000;
 
@@ -85,8 +89,15 @@ pub struct HistoryLimits {
 pub struct HistoryStore {
     database: Database,
     limits: HistoryLimits,
-    /// With the time of the last sync.
-    coverage: Mutex<(Coverage, Option<Instant>)>,
+    coverage: Mutex<(Coverage, Unsynced)>,
+}
+
+/// What was written since the last sync.
+#[derive(Clone, Copy, Debug, Default)]
+struct Unsynced {
+    /// `None` before the first sync.
+    since: Option<Instant>,
+    change_count: u64,
 }
 
 /// What the store has, and where it continues.
@@ -180,7 +191,7 @@ impl HistoryStore {
         Ok(Self {
             database,
             limits,
-            coverage: Mutex::new((coverage, None)),
+            coverage: Mutex::new((coverage, Unsynced::default())),
         })
     }
 
@@ -191,9 +202,11 @@ impl HistoryStore {
     /// Fails if the file cannot be written. The store must then be opened again.
     pub fn append(&self, page: HistoryPage, now: UnixMillis) -> StoreResult<()> {
         let lock = || self.coverage.lock().unwrap_or_else(PoisonError::into_inner);
-        let (mut coverage, mut synced_at) = lock().clone();
+        let (mut coverage, mut unsynced) = lock().clone();
         coverage.advance(&page, now);
-        let is_sync_due = synced_at.is_none_or(|time| time.elapsed() >= SYNC_INTERVAL);
+        unsynced.change_count += (page.records.len() + page.events.len()) as u64;
+        let is_sync_due = unsynced.since.is_none_or(|time| time.elapsed() >= SYNC_INTERVAL)
+            || unsynced.change_count > self.limits.max_bytes / FILE_BYTES_PER_UNSYNCED_CHANGE;
         if is_sync_due || !page.records.is_empty() || !page.events.is_empty() {
             let mut tx = self.database.begin_write()?;
             // A console may share its disk with a replica, whose syncs must not wait for many of ours.
@@ -214,9 +227,14 @@ impl HistoryStore {
             tx.open_table(STATE)?
                 .insert((), &*codec::encode(&(FORMAT, &coverage)))?;
             tx.commit()?;
-            synced_at = is_sync_due.then(Instant::now).or(synced_at);
         }
-        *lock() = (coverage, synced_at);
+        if is_sync_due {
+            unsynced = Unsynced {
+                since: Some(Instant::now()),
+                change_count: 0,
+            };
+        }
+        *lock() = (coverage, unsynced);
         Ok(())
     }
 

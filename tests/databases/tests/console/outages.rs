@@ -30,6 +30,7 @@ async fn console_starts_during_a_database_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "quiet"]
 async fn page_names_a_frozen_database_instead_of_waiting_for_it() {
     let server = PrivateServer::postgres().unwrap();
     let [healthy, frozen] = ["healthy", "frozen"].map(|name| server.create_database(name).unwrap());

@@ -118,11 +118,12 @@ async fn t38_message_waits_for_the_other_database_of_its_transaction() {
             .contains(&format!("the database {}", stock.tables.name))
     };
     eventually_eq(names_stock, true).await;
-    let waiting = admin.list(&MessageFilter::default()).await.unwrap();
-    assert_eq!(
-        Vec::from_iter(waiting.iter().map(|row| row.attempt_count)),
-        [0, 0]
-    );
+    // The delivered message's row is deleted a moment after its effect.
+    let attempt_counts = async || {
+        let waiting = admin.list(&MessageFilter::default()).await.unwrap();
+        Vec::from_iter(waiting.iter().map(|row| row.attempt_count))
+    };
+    eventually_eq(attempt_counts, [0, 0]).await;
     assert_eq!(billing.list("effects", "a").await, "");
 
     let _stock = stock.restart(&cluster).await;

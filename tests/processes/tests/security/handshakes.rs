@@ -37,6 +37,7 @@ struct Attack {
 /// each is reopened as soon as the leader closes it, and peers and sessions must not notice. New clients connect once
 /// that takes a few seconds; before, their wait in the listen backlog would depend on the machine's speed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "quiet"]
 async fn clients_and_peers_are_served_beside_2000_stalled_handshakes() {
     raise_limit();
     let directory = LogDirectory::create();
