@@ -716,7 +716,9 @@ async fn retry_repeats_outages_at_any_depth_but_not_business_errors() {
     )
     .await;
     for (status, attempt_count) in [(503, 3), (502, 3), (409, 1), (500, 1), (504, 1)] {
-        for (prefix, reported) in [("", status), ("/forward", 500)] {
+        // The forwarding handler responds with 500, which Synod replaces if a retry may help.
+        let forwarded = if attempt_count > 1 { 503 } else { 500 };
+        for (prefix, reported) in [("", status), ("/forward", forwarded)] {
             let path = format!("{prefix}/status/{status}");
             let (result, attempts) = fixture.retry(fixture.post(&address, &path)).await;
             let error = result.unwrap_err().downcast::<reqwest::Error>().unwrap();

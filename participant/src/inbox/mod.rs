@@ -70,6 +70,10 @@
     allow(unreachable_pub, reason = "`simulation` exports it")
 )]
 mod apply;
+#[cfg_attr(
+    not(feature = "simulation"),
+    allow(unreachable_pub, reason = "`simulation` exports it")
+)]
 mod errors;
 mod external;
 mod hung;

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use synod_participant_core::session::RequestError;
 use synod_participant_core::transaction::CommitSubmission;
-use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection};
+use synod_proto::session::Rejection;
+#[cfg(feature = "testing")]
+use synod_proto::session::{AbortCause, AbortKind, Decision};
 use tokio::time::Instant;
 
 use super::committed::{Committed, commit_result};

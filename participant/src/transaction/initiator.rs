@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use synod_participant_core::scope::LockRejection;
 use synod_proto::history::{Label, MAX_LABELS};
+#[cfg(feature = "agent")]
 use synod_proto::ids::Gtid;
-use synod_proto::limits::{MAX_DEADLINE_MS, MAX_REQUIRED_LOCKS};
+use synod_proto::limits::MAX_REQUIRED_LOCKS;
 use synod_proto::session::{AbortCause, AbortKind, Decision};
 use synod_proto::text::redact_urls;
 use tracing::Instrument as _;
@@ -115,6 +116,7 @@ impl Participant {
     /// Decides a transaction whose initiator is gone: proposes an abort, and returns whether a commit came first (T7).
     pub(crate) async fn resolve(&self, gtid: Gtid) -> Result<bool, Error> {
         use synod_proto::command::{Decide, Proposal};
+        use synod_proto::limits::MAX_DEADLINE_MS;
 
         let unknown = |message: String| Error::Unknown { gtid, message };
         let session = self.session();

@@ -8,13 +8,16 @@ use sqlx::Connection;
 use synod_proto::ids::{ClusterId, ResourceId};
 use tokio::time::Instant;
 
+use super::connection::{QueryResult, SqlConnection};
 use super::dialect::Dialect;
-use super::messages::leases::SqlLeases;
-use super::pool::server_check::ServerCheck;
-use super::{
-    CheckSettings, ConnectionPool, OpenMode, PooledConnection, QueryResult, Replication, SqlConnection,
-    Statement, SystemTables, now, with_timeout,
-};
+use super::leases::SqlLeases;
+use super::pool::server_check::{CheckSettings, ServerCheck};
+use super::pool::timeouts::with_timeout;
+use super::pool::{ConnectionPool, PooledConnection};
+use super::replication::Replication;
+use super::statement::Statement;
+use super::tables::{OpenMode, SystemTables};
+use super::time::now;
 use crate::outbox::store::{DeliveryRecorder, Hints, PollerSlot};
 use crate::resource::{BranchContext, Gate, ResourceError, ResourceIdentity};
 use crate::risk::{AcceptanceTable, RiskMonitor};

@@ -4,8 +4,9 @@
 //! the row that follows it, a key prefix locks the uncommitted rows that share it, and for a list of keys MariaDB may
 //! scan the table in spite of an index hint.
 
-use super::statement;
-use super::{SqlValue, Statement, SystemDatabase};
+use super::connection::SqlValue;
+use super::database::SystemDatabase;
+use super::statement::{Statement, statement};
 use crate::resource::ResourceError;
 
 /// Deletes the committed rows that meet the condition, in one transaction, and returns their number.

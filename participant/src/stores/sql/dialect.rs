@@ -2,7 +2,8 @@
 
 use std::fmt::Write as _;
 
-use super::{MessageSql, SqlValue, Statement};
+use super::connection::SqlValue;
+use super::statement::{MessageSql, Statement};
 
 /// The SQL fragments that differ between databases.
 pub(in crate::stores) struct Dialect {

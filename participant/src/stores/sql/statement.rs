@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use synod_proto::ids::UnixMillis;
+use synod_proto::ids::{Gtid, UnixMillis};
 
-use super::{BoundUse, ServerBound, SqlValue};
+use super::connection::SqlValue;
+use super::read_bound::{BoundUse, ServerBound};
 use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::{Failure, Partitions, Queue, ReadRequest, RowId};
 
@@ -28,7 +29,7 @@ pub(in crate::stores) struct Statement {
 /// Builds a [`Statement`] from a template, in which each `?` stands for a value or for another statement.
 macro_rules! statement {
     ($template:expr $(, $part:expr)* $(,)?) => {
-        $crate::stores::sql::Statement::compose(&$template, vec![$($part.into()),*])
+        $crate::stores::sql::statement::Statement::compose(&$template, vec![$($part.into()),*])
     };
 }
 pub(in crate::stores) use statement;
@@ -204,4 +205,20 @@ pub(in crate::stores) fn duration_value(duration: Option<Duration>) -> i64 {
 /// Wraps a condition so that the planner cannot use it to choose an index.
 pub(in crate::stores) fn unindexed(condition: Statement) -> Statement {
     statement!("coalesce(?, FALSE)", condition)
+}
+
+/// Formats a gtid as 32 hexadecimal digits, as connections publish it and the outbox stores it.
+pub(in crate::stores) fn gtid_hex(gtid: Gtid) -> String {
+    format!("{:032x}", u128::from_be_bytes(gtid.to_bytes()))
+}
+
+pub(in crate::stores) fn decode_count(value: &SqlValue) -> u32 {
+    u32::try_from(value.integer()).unwrap_or(u32::MAX)
+}
+
+pub(in crate::stores) fn decode_queue(consumer: SqlValue, topic: SqlValue) -> Queue {
+    Queue {
+        consumer: consumer.into_text(),
+        topic: topic.into_text(),
+    }
 }

@@ -7,11 +7,11 @@ use synod_proto::ids::UnixMillis;
 
 use crate::resource::ResourceError;
 use crate::steps::barrier_store::{BarrierRow, first_id_at, horizon_after};
+use crate::stores::sql::connection::{QueryResult, SqlValue};
+use crate::stores::sql::database::SystemDatabase;
 use crate::stores::sql::delete_by_key::delete_by_key;
 use crate::stores::sql::messages::inbox::raise_horizon_sql;
-use crate::stores::sql::statement;
-use crate::stores::sql::statement::MAX_STATEMENT_ROWS;
-use crate::stores::sql::{QueryResult, SqlValue, SystemDatabase, duration_value};
+use crate::stores::sql::statement::{MAX_STATEMENT_ROWS, duration_value, statement};
 
 pub(in crate::stores) fn state_name(state: StepState) -> &'static str {
     match state {

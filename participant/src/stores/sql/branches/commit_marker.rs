@@ -8,10 +8,11 @@ use synod_participant_core::loss::MarkerTimes;
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, UnixMillis};
 
 use crate::resource::{ResourceError, Watermark};
+use crate::stores::sql::connection::SqlValue;
+use crate::stores::sql::database::SystemDatabase;
 use crate::stores::sql::delete_by_key::delete_by_key;
-use crate::stores::sql::statement;
-use crate::stores::sql::statement::MAX_STATEMENT_ROWS;
-use crate::stores::sql::{Dialect, SqlValue, SystemDatabase};
+use crate::stores::sql::dialect::Dialect;
+use crate::stores::sql::statement::{MAX_STATEMENT_ROWS, statement};
 
 fn values(branch: BranchId) -> [SqlValue; 3] {
     let gtid = branch.gtid.to_bytes();

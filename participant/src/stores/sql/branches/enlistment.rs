@@ -12,10 +12,11 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::lock_waits::BranchTag;
 use super::scripts::ScriptStore;
 use crate::random::random_u64;
 use crate::resource::{ResourceError, ResourceManager, TaskLease};
-use crate::stores::sql::{BranchTag, Enlistment, Fingerprint};
+use crate::stores::sql::pool::work::{Enlistment, Fingerprint};
 use crate::task_lease::SHORT_TTL;
 
 /// After a restart or failover of the server, the application's transactions fail for at most this long.

@@ -6,13 +6,11 @@ pub(super) mod commit_marker;
 #[cfg(feature = "driver")]
 pub(crate) mod enlistment;
 pub(super) mod foreign_branches;
+mod ledger;
 pub(super) mod lock_waits;
-pub(super) mod replication;
 pub(super) mod savepoint;
 #[cfg(all(test, feature = "agent"))]
 pub(in crate::stores) mod script_samples;
 #[cfg(feature = "driver")]
 pub(crate) mod scripts;
-pub(super) mod steps;
 pub(super) mod termination;
-pub(super) mod work;

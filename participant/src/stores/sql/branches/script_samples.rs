@@ -6,10 +6,11 @@ use synod_participant_core::step::StepId;
 use synod_participant_core::step::barrier::StepState;
 use synod_proto::ids::{BranchId, UnixMillis};
 
+use super::branch_name::BranchName;
 use super::scripts::{Record, Scripts};
 use crate::inbox::Delivery;
 use crate::steps::barrier_store::BarrierRow;
-use crate::stores::sql::{BranchName, Enlistment, Fingerprint};
+use crate::stores::sql::pool::work::{Enlistment, Fingerprint};
 
 pub(in crate::stores) const LEFT_MS: u64 = 30_000;
 

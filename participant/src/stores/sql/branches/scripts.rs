@@ -12,17 +12,22 @@ use synod_participant_core::step::StepId;
 use synod_participant_core::step::barrier::StepState;
 use synod_proto::ids::{BranchId, MessageId, UnixMillis};
 
+use super::barrier::state_name;
 use crate::inbox::Delivery;
 use crate::outbox::store::{Side, source_of};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{BranchContext, ResourceError};
 use crate::steps::barrier_store::BarrierRow;
+use crate::stores::sql::connection::{SqlConnection, SqlValue};
+use crate::stores::sql::database::{SqlStore, SystemDatabase as _};
+use crate::stores::sql::dialect::Dialect;
 #[cfg(feature = "agent")]
-pub(crate) use crate::stores::sql::pool::health::HealthCheck;
-use crate::stores::sql::{
-    Dialect, Enlistment, Fingerprint, Isolation, MESSAGE_COLUMNS, SqlConnection, SqlStore, SqlValue,
-    Statement, SystemDatabase as _, horizon_sql, is_on_side, published_values, state_name, statement,
-};
+pub(crate) use crate::stores::sql::health::HealthCheck;
+use crate::stores::sql::isolation::Isolation;
+use crate::stores::sql::messages::inbox::horizon_sql;
+use crate::stores::sql::messages::outbox_rows::{MESSAGE_COLUMNS, is_on_side, published_values};
+use crate::stores::sql::pool::work::{Enlistment, Fingerprint};
+use crate::stores::sql::statement::{Statement, statement};
 
 /// The strings to run before and after the application's work, until the first error. None ends with a semicolon.
 #[derive(Debug, serde::Serialize)]

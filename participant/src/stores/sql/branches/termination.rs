@@ -12,8 +12,10 @@ use std::time::Duration;
 use sqlx::Connection;
 use tokio::time::Instant;
 
+use crate::stores::sql::connection::{QueryResult, SqlConnection};
+use crate::stores::sql::database::{SqlStore, SystemDatabase as _};
+use crate::stores::sql::pool::QueryFuture;
 use crate::stores::sql::pool::timeouts::timeout_error;
-use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection, SqlStore, SystemDatabase as _};
 use crate::task_lease::{SHORT_TTL, new_holder_name};
 
 /// Time after the deadline in which a running process can still roll back, and keep its connection.

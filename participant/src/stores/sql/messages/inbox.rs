@@ -5,9 +5,11 @@ use synod_proto::ids::{Gtid, UnixMillis};
 use crate::inbox::Delivery;
 use crate::inbox::store::Retention;
 use crate::resource::ResourceError;
-use crate::stores::sql::statement;
-use crate::stores::sql::statement::{MAX_STATEMENT_ROWS, duration_value, time_value};
-use crate::stores::sql::{MessageSql, SqlValue, Statement, SystemDatabase};
+use crate::stores::sql::connection::SqlValue;
+use crate::stores::sql::database::SystemDatabase;
+use crate::stores::sql::statement::{
+    MAX_STATEMENT_ROWS, MessageSql, Statement, duration_value, statement, time_value,
+};
 
 pub(in crate::stores) const DEDUP_TIME_COLUMNS: &str = "is_timed, message_time, retained_since";
 

@@ -10,10 +10,11 @@ use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{Gtid, ResourceId, Sequence};
 
 use super::outbox_rows::{
-    IS_QUEUED, boolean, decode_count, decode_queue, decode_row_id, decode_time, in_queue, in_state,
-    is_on_side, is_one_of, park_sql, queued_columns, queued_message, row_values, time_column,
+    IS_QUEUED, boolean, decode_row_id, decode_time, in_queue, in_state, is_on_side, is_one_of, park_sql,
+    queued_columns, queued_message, row_values, time_column,
 };
 use super::polls::Polls;
+use super::steps;
 use super::waiting_rows::{is_ready, keys_of};
 use crate::outbox::store::{
     AcceptanceTable, AdminChange, AuditRecord, DeliveryRecorder, Failure, HintChannel, Hints, MemberChange,
@@ -22,11 +23,13 @@ use crate::outbox::store::{
 };
 use crate::outbox::{DeadLetterPolicy, Delivery};
 use crate::resource::{Gate, ResourceError, TaskLease};
-use crate::stores::sql::branches::steps;
+use crate::stores::sql::connection::{QueryResult, SqlValue};
+use crate::stores::sql::database::SystemDatabase;
 use crate::stores::sql::schema::{audit_log, risks};
-use crate::stores::sql::statement::{MAX_STATEMENT_ROWS, unindexed};
-use crate::stores::sql::{
-    MessageSql, QueryResult, SqlValue, Statement, SystemDatabase, duration_value, gtid_hex, statement,
+#[cfg(feature = "testing")]
+use crate::stores::sql::statement::duration_value;
+use crate::stores::sql::statement::{
+    MAX_STATEMENT_ROWS, MessageSql, Statement, decode_count, decode_queue, gtid_hex, statement, unindexed,
 };
 
 /// Maximum number of messages that one statement parks. Each count is a separate prepared statement.

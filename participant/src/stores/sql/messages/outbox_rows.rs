@@ -9,9 +9,10 @@ use crate::outbox::store::{
 };
 use crate::outbox::{Delivery, DueTime, Message};
 use crate::resource::ResourceError;
-use crate::stores::sql::statement;
-use crate::stores::sql::statement::{duration_value, time_value, unindexed};
-use crate::stores::sql::{MessageSql, SqlValue, Statement, gtid_hex};
+use crate::stores::sql::connection::SqlValue;
+use crate::stores::sql::statement::{
+    MessageSql, Statement, decode_count, duration_value, gtid_hex, statement, time_value, unindexed,
+};
 
 /// The columns that a message keeps when it is released.
 pub(in crate::stores) const MESSAGE_COLUMNS: &str =
@@ -142,21 +143,10 @@ pub(super) fn decode_time(value: &SqlValue) -> Option<UnixMillis> {
     (value.integer().cast_signed() >= 0).then(|| UnixMillis(value.integer()))
 }
 
-pub(super) fn decode_count(value: &SqlValue) -> u32 {
-    u32::try_from(value.integer()).unwrap_or(u32::MAX)
-}
-
 pub(super) fn decode_row_id([sequence, id]: [SqlValue; 2]) -> RowId {
     RowId {
         sequence: Sequence(sequence.integer()),
         id: id.into_text(),
-    }
-}
-
-pub(super) fn decode_queue(consumer: SqlValue, topic: SqlValue) -> Queue {
-    Queue {
-        consumer: consumer.into_text(),
-        topic: topic.into_text(),
     }
 }
 

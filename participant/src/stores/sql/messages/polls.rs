@@ -11,9 +11,10 @@ use super::waiting_rows::{IS_ACTIVE, ReviewState, WaitingRows, is_ready};
 use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::Queue;
 use crate::resource::ResourceError;
-use crate::stores::sql::statement;
-use crate::stores::sql::statement::MAX_STATEMENT_ROWS;
-use crate::stores::sql::{BoundUse, ServerBound, SqlValue, Statement, SystemDatabase};
+use crate::stores::sql::connection::SqlValue;
+use crate::stores::sql::database::SystemDatabase;
+use crate::stores::sql::read_bound::{BoundUse, ServerBound};
+use crate::stores::sql::statement::{MAX_STATEMENT_ROWS, Statement, statement};
 
 /// Maximum number of queues that one statement polls.
 const MAX_POLLED_QUEUES: usize = 32;

@@ -13,13 +13,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::outbox_rows::{decode_queue, decode_row_id, in_queue, is_one_of};
+use super::outbox_rows::{decode_row_id, in_queue, is_one_of};
 use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::{Queue, RowId};
 use crate::resource::ResourceError;
-use crate::stores::sql::statement;
-use crate::stores::sql::statement::{MAX_STATEMENT_ROWS, duration_value, unindexed};
-use crate::stores::sql::{MessageSql, QueryResult, Statement, SystemDatabase};
+use crate::stores::sql::connection::QueryResult;
+use crate::stores::sql::database::SystemDatabase;
+use crate::stores::sql::statement::{
+    MAX_STATEMENT_ROWS, MessageSql, Statement, decode_queue, duration_value, statement, unindexed,
+};
 
 /// The condition that a row is active. It is the predicate of PostgreSQL's index on a queue's order.
 pub(in crate::stores) const IS_ACTIVE: &str = "is_dead = FALSE AND is_held = FALSE AND retry_at IS NULL";

@@ -8,14 +8,14 @@ use sqlx::Connection;
 use synod_participant_core::loss::ServerId;
 use tokio::time::Instant;
 
-use super::CHECK_INTERVAL;
 use super::slots::PoolSlot;
 use super::timeouts::{
     SETUP_STEP_TIMEOUTS, SLOW_STEP_TIMEOUT, is_timeout, timeout_error, within_connect_timeout,
 };
+use super::{CHECK_INTERVAL, ConnectionPool, PooledConnection};
 use crate::error::sql::is_connection_limit;
 use crate::ledger::OTHER_SERVER;
-use crate::stores::sql::{ConnectionPool, PooledConnection, SqlConnection};
+use crate::stores::sql::connection::SqlConnection;
 
 /// Time between connection attempts while the server refuses them because of a connection limit.
 const REFUSAL_BACKOFF: Duration = Duration::from_millis(500);

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use sqlx::Connection;
 
-use crate::stores::sql::PooledConnection;
+use super::PooledConnection;
 
 const IN_USE: &str = "the transaction's connection is in use by one of its SeaORM savepoints or streams";
 

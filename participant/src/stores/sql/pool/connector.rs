@@ -17,7 +17,7 @@ use crate::confinement;
 use crate::error::sql::{is_connection_limit, is_rejected_login};
 use crate::error::text::explain_certificate;
 use crate::resource::ResourceError;
-use crate::stores::sql::SqlConnection;
+use crate::stores::sql::connection::SqlConnection;
 use crate::url_parameters::UrlError;
 
 /// How often the URL is read without a login. The sqlx pool has no hook that runs before it connects.
@@ -195,7 +195,7 @@ impl<C: Connection + SqlConnection + 'static> DatabaseConnector<C> {
     }
 
     /// Returns the pool's options, which follow the URL and the primary.
-    pub(super) fn current_options(&self) -> C::Options {
+    pub(in crate::stores) fn current_options(&self) -> C::Options {
         (self.driver.without_tls_cache)(&self.pool.connect_options())
     }
 
@@ -229,7 +229,7 @@ impl<C: Connection + SqlConnection + 'static> DatabaseConnector<C> {
 
     /// Returns whether a connection may belong to a previous user. That user is about to lose its privileges, but the
     /// server will not close its connections.
-    pub(super) fn is_outdated(&self, age: Duration) -> bool {
+    pub(in crate::stores) fn is_outdated(&self, age: Duration) -> bool {
         lock(&self.user).since.is_some_and(|since| age > since.elapsed())
     }
 

@@ -5,15 +5,13 @@
 mod checkout;
 pub(super) mod connection_cell;
 pub(super) mod connector;
-#[cfg(feature = "agent")]
-pub(super) mod health;
-pub(super) mod hint_connection;
 mod primary;
 mod probe;
 pub(super) mod server_check;
 pub(super) mod slots;
 pub(super) mod timeouts;
 pub(super) mod url;
+pub(super) mod work;
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -27,15 +25,17 @@ use synod_proto::ids::BranchId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::branches::work::{is_deallocated, run_verified};
-use super::{DatabaseConnector, QueryResult, ServerAccess, SqlConnection, SqlValue, remaining_ms};
+use super::connection::{QueryResult, SqlConnection, SqlValue};
+use super::time::remaining_ms;
 use crate::ledger::admits_server;
 use crate::resource::{BranchContext, ResourceError};
 use checkout::{IdleConnection, PoolState, Purpose};
+use connector::DatabaseConnector;
 use probe::ProbeState;
-use server_check::ServerCheck;
+use server_check::{ServerAccess, ServerCheck};
 use slots::{PoolSlot, Slots};
 use timeouts::{timeout_error, with_timeout, within_connect_timeout};
+use work::{is_deallocated, run_verified};
 
 /// Number of connections reserved for phase 2. Active branches may hold all the others while waiting for a
 /// lock that only a commit or rollback releases. One of them is kept open, because the server may refuse new ones.
@@ -322,6 +322,11 @@ where
 }
 
 impl<C: Connection> ConnectionPool<C> {
+    /// Returns whether the server has recently refused a connection, because it has too many.
+    pub(super) fn is_refused(&self) -> bool {
+        self.state().refusal.is_some()
+    }
+
     fn state(&self) -> MutexGuard<'_, PoolState<C>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -12,7 +12,7 @@ use super::timeouts::{is_timeout, within_connect_timeout};
 use super::url::{Host, LoginProtocol};
 use crate::error::sql::is_connection_limit;
 use crate::spawn_on_drop::spawn_on_drop;
-use crate::stores::sql::{SqlConnection, SqlValue};
+use crate::stores::sql::connection::{SqlConnection, SqlValue};
 
 /// Time after which the next host is tried as well, so that a silent one does not hold it up (RFC 8305, section 5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(500);

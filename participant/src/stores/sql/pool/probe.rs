@@ -10,10 +10,11 @@ use std::time::Duration;
 use sqlx::Connection;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::ConnectionPool;
 use super::checkout::Purpose;
 use crate::error::sql::is_connection_limit;
 use crate::spawn_on_drop::spawn_on_drop;
-use crate::stores::sql::{ConnectionPool, SqlConnection};
+use crate::stores::sql::connection::SqlConnection;
 
 /// Age at which a statement is first probed, and the minimum time between two probes of one pool.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,7 +8,8 @@ use futures::future::BoxFuture;
 use synod_participant_core::loss::ServerId;
 
 use crate::resource::{ResourceError, ResourceIdentity, RiskMonitor};
-use crate::stores::sql::{Dialect, SystemTables};
+use crate::stores::sql::dialect::Dialect;
+use crate::stores::sql::tables::SystemTables;
 
 /// What a server that passes the checks accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::resource::IS_INITIATOR;
-use crate::stores::sql::now;
+use crate::stores::sql::time::now;
 
 pub(in crate::stores) struct Slots {
     queue: Mutex<SlotQueue<SlotState>>,

@@ -5,8 +5,8 @@ use synod_proto::ids::{Gtid, UnixMillis};
 
 use crate::outbox::store::AuditRecord;
 use crate::resource::ResourceError;
-use crate::stores::sql::statement;
-use crate::stores::sql::{MessageSql, Statement, SystemDatabase, gtid_hex};
+use crate::stores::sql::database::SystemDatabase;
+use crate::stores::sql::statement::{MessageSql, Statement, gtid_hex, statement};
 
 /// Maximum number of audit records retained.
 const MAX_AUDIT_RECORDS: u64 = 10_000;

@@ -7,9 +7,10 @@ use super::rebind::check_no_other_connections;
 use crate::random::random_id;
 use crate::resource::{ResourceError, ResourceManager};
 use crate::stores::copies::copy_error;
-use crate::stores::sql::statement;
-use crate::stores::sql::{SqlConnection, SqlStore, SqlValue, SystemDatabase as _};
-use crate::stores::{Identify, Provenance};
+use crate::stores::sql::connection::{QueryResult, SqlConnection, SqlValue};
+use crate::stores::sql::database::{SqlStore, SystemDatabase};
+use crate::stores::sql::statement::statement;
+use crate::stores::{Identify, Provenance, RESTORE_COUNT_KEY};
 
 /// Where a database got its identity, and where it is now. See [`Dialect::home`](crate::stores::sql::Dialect::home).
 struct DatabaseLocation {
@@ -99,4 +100,28 @@ where
         // These connections are exempt from MySQL's `sql_safe_updates`.
         self.run_messaging(vec![statement!(script)]).await.map(drop)
     }
+}
+
+/// Raises the restore count, which is stored in the fencing token table, and returns the highest count.
+pub(in crate::stores) async fn record_restore_count(
+    database: &dyn SystemDatabase,
+    count: u32,
+) -> Result<u32, ResourceError> {
+    let (dialect, count) = (database.dialect(), u64::from(count));
+    let name = || SqlValue::from(RESTORE_COUNT_KEY.as_bytes());
+    let find = dialect.fill("SELECT token FROM synod_fence WHERE name = ?", &[name()]);
+    let number = |result: &QueryResult| result.value().map_or(0, SqlValue::integer);
+    let mut known = number(&database.change(std::slice::from_ref(&find)).await?);
+    if known < count {
+        let (insert, if_new) = dialect.insert_if_absent;
+        let insert = format!("{insert} synod_fence (name, token) VALUES (?, 0) {if_new}");
+        let raise = "UPDATE synod_fence SET token = ? WHERE name = ? AND token < ?";
+        let statements = [
+            dialect.fill(&insert, &[name()]),
+            dialect.fill(raise, &[count.into(), name(), count.into()]),
+            find,
+        ];
+        known = number(&database.change(&statements).await?);
+    }
+    Ok(u32::try_from(known).unwrap_or(u32::MAX))
 }

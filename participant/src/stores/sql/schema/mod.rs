@@ -13,21 +13,19 @@
 //! - on MySQL, neither copy nor truncate a table, which can lose the rows of a prepared branch.
 
 pub(super) mod audit_log;
-mod copies;
-mod ledger;
+pub(super) mod copies;
 pub(super) mod rebind;
 pub(super) mod risks;
-pub(super) mod tables;
 
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep};
 
-use super::branches::work::error_code;
-use super::{SqlConnection, SqlValue, SystemTables};
+use super::connection::{SqlConnection, SqlValue};
+use super::pool::work::error_code;
+use super::tables::{OpenMode, SystemTables, open_error};
 use crate::resource::ResourceError::{self, Invalid};
-use tables::open_error;
 
 /// The tables that finishing a branch uses.
 const RECOVERY_TABLES: [&str; 4] = [
@@ -47,17 +45,6 @@ const MIGRATION_PAUSE: Duration = Duration::from_secs(2);
 const BLOCKED_CODES: [&str; 4] = ["55P03", "40P01", "1205", "1213"];
 
 const RECOVERY_WORKS: &str = "`synod database recover` can still finish their prepared branches";
-
-/// What a database is opened for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::stores) enum OpenMode {
-    /// Creates or migrates the tables.
-    Service,
-    /// Requires tables that a service of this build would use unchanged.
-    Administration,
-    /// Accepts tables of any version, because a prepared branch blocks their migration or repair.
-    Recovery,
-}
 
 /// The migrations that this build knows. The first creates version 1 of the tables, and so on.
 pub(in crate::stores) struct Migrations(Vec<&'static str>);

@@ -8,7 +8,8 @@ use tokio::time::{Instant, sleep};
 
 use super::audit_log;
 use crate::resource::{FinishResult, ResourceError, ResourceManager};
-use crate::stores::sql::{SqlValue, SystemDatabase};
+use crate::stores::sql::connection::SqlValue;
+use crate::stores::sql::database::SystemDatabase;
 use crate::stores::{Rebind, check_cluster_id};
 
 /// Time allowed for the server to close the connections of processes that have exited.

@@ -7,10 +7,11 @@ use sqlx::Connection;
 
 use crate::resource::ResourceError;
 use crate::risk::{self, Acceptance, AcceptanceTable, Acceptances, Finding, RiskMonitor, RiskWatch, Usage};
-use crate::stores::sql::statement;
-use crate::stores::sql::{
-    Dialect, QueryResult, SqlConnection, SqlStore, SqlValue, Statement, SystemDatabase as _, with_timeout,
-};
+use crate::stores::sql::connection::{QueryResult, SqlConnection, SqlValue};
+use crate::stores::sql::database::{SqlStore, SystemDatabase as _};
+use crate::stores::sql::dialect::Dialect;
+use crate::stores::sql::pool::timeouts::with_timeout;
+use crate::stores::sql::statement::{Statement, statement};
 
 pub(in crate::stores) const SELECT_ACCEPTANCES: &str = "SELECT kind, topic, consumer FROM synod_acceptance";
 

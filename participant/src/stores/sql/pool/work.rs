@@ -12,11 +12,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures::FutureExt as _;
 use sqlx::Connection;
 
+use super::PooledConnection;
+use super::timeouts::with_timeout;
 use crate::random::random_u64;
 use crate::resource::ResourceError;
-use crate::stores::sql::{
-    Isolation, PooledConnection, QueryResult, SqlConnection, SqlValue, Statement, SystemTables, with_timeout,
-};
+use crate::stores::sql::connection::{QueryResult, SqlConnection, SqlValue};
+use crate::stores::sql::isolation::Isolation;
+use crate::stores::sql::statement::Statement;
+use crate::stores::sql::tables::SystemTables;
 
 /// The owner of the connection on which the work runs. Every difference between the library's SQL around the work and the
 /// agent's is a `match` on this option, in a database's `transaction_sql` module.

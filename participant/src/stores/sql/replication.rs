@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use super::connection::SqlConnection;
 use crate::resource::ResourceError;
-use crate::stores::sql::SqlConnection;
 
 /// The synchronous standbys of a server that can report success for a write which they do not have.
 #[tonic::async_trait]

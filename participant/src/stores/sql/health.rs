@@ -10,11 +10,13 @@ use std::time::Duration;
 use sqlx::Connection;
 use tokio::time::{Instant, timeout};
 
-use super::connector::describe;
-use super::timeouts::{SLOW_STEP_TIMEOUT, is_timeout, timeout_error, within_connect_timeout};
+use super::connection::SqlConnection;
+use super::database::{SqlStore, SystemDatabase as _};
+use super::pool::connector::describe;
+use super::pool::server_check::ServerAccess;
+use super::pool::timeouts::{SLOW_STEP_TIMEOUT, is_timeout, timeout_error, within_connect_timeout};
 use crate::error::sql::is_connection_limit;
 use crate::spawn_on_drop::spawn_on_drop;
-use crate::stores::sql::{ServerAccess, SqlConnection, SqlStore, SystemDatabase as _};
 use crate::task_lease::new_holder_name;
 
 /// Covers the interval between two checks, and a login that times out.

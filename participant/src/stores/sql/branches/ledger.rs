@@ -4,10 +4,12 @@ use sqlx::Connection;
 use synod_participant_core::loss::{MarkerTimes, ServerId};
 use synod_proto::ids::{BranchId, Gtid, UnixMillis};
 
+use super::commit_marker;
 use crate::ledger::LedgerTables;
 use crate::resource::ResourceError;
-use crate::stores::sql::branches::{commit_marker, steps};
-use crate::stores::sql::{SqlConnection, SqlStore, SqlValue, SystemDatabase as _};
+use crate::stores::sql::connection::{SqlConnection, SqlValue};
+use crate::stores::sql::database::{SqlStore, SystemDatabase as _};
+use crate::stores::sql::messages::steps;
 
 #[tonic::async_trait]
 impl<C: Connection + SqlConnection + Sync + 'static> LedgerTables for SqlStore<C>

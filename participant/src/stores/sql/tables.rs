@@ -4,10 +4,11 @@ use std::borrow::Cow;
 
 use synod_proto::ids::{ClusterId, ResourceId};
 
+use super::connection::{QueryResult, SqlConnection, SqlValue};
+use super::dialect::Dialect;
+use super::statement::Statement;
 use crate::random::random_id;
 use crate::resource::{ResourceError, ResourceIdentity};
-use crate::stores::RESTORE_COUNT_KEY;
-use crate::stores::sql::{Dialect, SqlConnection, SqlValue, Statement, SystemDatabase};
 
 /// Synod's system tables in one schema. Statements use unqualified `synod_…` names, which are qualified
 /// before execution because the user's transaction may have a different search path. Another name is qualified as
@@ -61,7 +62,7 @@ impl SystemTables {
         connection: &mut dyn SqlConnection,
         statement: &str,
         values: Vec<SqlValue>,
-    ) -> Result<crate::stores::sql::QueryResult, sqlx::Error> {
+    ) -> Result<QueryResult, sqlx::Error> {
         connection.run(self.sql(statement), values).await
     }
 
@@ -70,8 +71,8 @@ impl SystemTables {
         &self,
         connection: &mut dyn SqlConnection,
         statements: Vec<Statement>,
-    ) -> Result<crate::stores::sql::QueryResult, sqlx::Error> {
-        let mut result = crate::stores::sql::QueryResult::default();
+    ) -> Result<QueryResult, sqlx::Error> {
+        let mut result = QueryResult::default();
         for Statement { sql, values } in statements {
             result = match values.is_empty() {
                 true => connection.run_script(self.sql(&sql)).await?,
@@ -208,26 +209,13 @@ pub(super) fn open_error(error: sqlx::Error) -> ResourceError {
     }
 }
 
-/// Raises the restore count, which is stored in the fencing token table, and returns the highest count.
-pub(in crate::stores) async fn record_restore_count(
-    database: &dyn SystemDatabase,
-    count: u32,
-) -> Result<u32, ResourceError> {
-    let (dialect, count) = (database.dialect(), u64::from(count));
-    let name = || SqlValue::from(RESTORE_COUNT_KEY.as_bytes());
-    let find = dialect.fill("SELECT token FROM synod_fence WHERE name = ?", &[name()]);
-    let number = |result: &crate::stores::sql::QueryResult| result.value().map_or(0, SqlValue::integer);
-    let mut known = number(&database.change(std::slice::from_ref(&find)).await?);
-    if known < count {
-        let (insert, if_new) = dialect.insert_if_absent;
-        let insert = format!("{insert} synod_fence (name, token) VALUES (?, 0) {if_new}");
-        let raise = "UPDATE synod_fence SET token = ? WHERE name = ? AND token < ?";
-        let statements = [
-            dialect.fill(&insert, &[name()]),
-            dialect.fill(raise, &[count.into(), name(), count.into()]),
-            find,
-        ];
-        known = number(&database.change(&statements).await?);
-    }
-    Ok(u32::try_from(known).unwrap_or(u32::MAX))
+/// What a database is opened for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::stores) enum OpenMode {
+    /// Creates or migrates the tables.
+    Service,
+    /// Requires tables that a service of this build would use unchanged.
+    Administration,
+    /// Accepts tables of any version, because a prepared branch blocks their migration or repair.
+    Recovery,
 }

@@ -6,8 +6,9 @@ use std::time::Duration;
 use sqlx::Connection;
 use tokio::time::Instant;
 
-use super::slots::PoolSlot;
-use crate::stores::sql::{ConnectionPool, SqlConnection, SqlStore};
+use crate::stores::sql::connection::SqlConnection;
+use crate::stores::sql::database::SqlStore;
+use crate::stores::sql::pool::slots::PoolSlot;
 
 /// Interval at which such a connection is checked, which also keeps firewalls and the server from ending it.
 pub(in crate::stores) const HINT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,8 +38,7 @@ where
     }
 
     fn is_server_full(&self) -> bool {
-        let is_refused = |pool: &ConnectionPool<C>| pool.state().refusal.is_some();
-        is_refused(&self.connections) || is_refused(&self.messaging_connections)
+        self.connections.is_refused() || self.messaging_connections.is_refused()
     }
 }
 

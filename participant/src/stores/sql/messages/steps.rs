@@ -6,8 +6,10 @@ use synod_proto::ids::{Gtid, UnixMillis};
 
 use crate::outbox::store::MAX_OPEN_TRIES;
 use crate::resource::ResourceError;
-use crate::stores::sql::statement;
-use crate::stores::sql::{SqlConnection, SqlValue, Statement, SystemDatabase, SystemTables};
+use crate::stores::sql::connection::{SqlConnection, SqlValue};
+use crate::stores::sql::database::SystemDatabase;
+use crate::stores::sql::statement::{Statement, statement};
+use crate::stores::sql::tables::SystemTables;
 
 pub(in crate::stores) async fn insert_intent(
     database: &dyn SystemDatabase,

@@ -10,15 +10,15 @@ use std::time::Duration;
 use sqlx::Connection;
 use synod_participant_core::relay::{Partitions, QueueMember};
 
-use super::outbox_rows::{decode_count, decode_queue};
+use super::connection::{QueryResult, SqlConnection, SqlValue};
+use super::dialect::Dialect;
+use super::pool::ConnectionPool;
+use super::pool::timeouts::with_timeout;
+use super::statement::{Statement, decode_count, decode_queue, duration_value, statement};
+use super::tables::SystemTables;
 use crate::error::BoxError;
 use crate::outbox::store::{MemberChange, Queue, QueueOwnership};
 use crate::resource::ResourceError;
-use crate::stores::sql::statement;
-use crate::stores::sql::{
-    ConnectionPool, Dialect, QueryResult, SqlConnection, SqlValue, Statement, SystemTables, duration_value,
-    with_timeout,
-};
 use crate::task_lease::{LeaseChange, LeaseTable, StoredLease, StoredLeases};
 
 /// No relay takes a queue or a share of it for this long. A later expiry was written before the database's clock was set back.
