@@ -79,7 +79,8 @@ impl TransactionMiddleware {
     /// Lists the routes that join. A request that carries a transaction to any other route gets the status 400 before its
     /// handler, which would commit on its own.
     ///
-    /// Each route is a method and a whole path, including its scopes. `{name}` matches any one segment, and `{*name}` the rest.
+    /// Each route is a method and a whole path, including its scopes. `{name}` matches any one segment, whatever its regular
+    /// expression, and a tail such as `{name:.*}` matches the rest.
     ///
     /// # Panics
     /// Panics if a route lacks its method.
@@ -107,7 +108,9 @@ impl TransactionMiddleware {
     }
 
     fn with_routes(mut self, routes: &[&str], mode: RouteMode) -> Self {
-        self.routes = self.routes.with(routes, mode);
+        let routes = Vec::from_iter(routes.iter().copied().map(with_wildcard));
+        let routes = Vec::from_iter(routes.iter().map(String::as_str));
+        self.routes = self.routes.with(&routes, mode);
         self
     }
 
@@ -126,6 +129,16 @@ impl TransactionMiddleware {
             request.headers_mut().remove(CONTEXT_HEADER.as_str());
         }
         accepted.map_err(|error| as_error(respond(Problem::new(&error, is_callee))))
+    }
+}
+
+/// Rewrites the tail of an actix-web pattern as the wildcard of [`JoiningRoutes`].
+fn with_wildcard(route: &str) -> String {
+    let tails = [":.*}", ":.+}", "}*"];
+    let up_to_name = tails.iter().find_map(|tail| route.strip_suffix(tail));
+    match up_to_name.and_then(|start| start.rsplit_once('{')) {
+        Some((path, name)) => format!("{path}{{*{name}}}"),
+        None => route.to_owned(),
     }
 }
 

@@ -11,7 +11,7 @@ use crate::error::{AsError, http_status};
 /// An error as `application/problem+json` (RFC 9457), for a framework's adapter.
 ///
 /// Only a caller in the transaction gets the error's text, because that can name hosts, tables and other users' transactions. Any
-/// other client gets a reference, under which the error is logged.
+/// other client gets a reference, under which the error is logged. An error with the status 500 is always logged.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Problem {
@@ -34,6 +34,10 @@ impl Problem {
     pub fn new<M>(error: &(impl AsError<M> + ?Sized), is_callee: bool) -> Self {
         let error = error.as_error();
         let (status, message) = (http_status(error), error_message(error));
+        // A caller often reads only the status.
+        if is_callee && status == StatusCode::INTERNAL_SERVER_ERROR {
+            tracing::warn!(error = message, "a call failed");
+        }
         // Without the middleware, nothing has noticed that the request is a call.
         let detail = match is_callee || message == NO_LAYER || is_addressed_to_client(error) {
             true => message.clone(),

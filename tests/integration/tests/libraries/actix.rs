@@ -146,7 +146,7 @@ async fn start() -> Result<(Shop<OnPostgres>, Server, Arc<Stock>), BoxError> {
     let middleware = shop
         .synod
         .actix_middleware()
-        .joining(&["POST /v1/stock/{name}", "POST /v1/echo"]);
+        .joining(&["POST /v1/stock/{name}", "POST /v1/echo/{tail:.*}"]);
     let data = stock.clone();
     let server = Server::start(
         middleware.optional(&["POST /v1/optional/{name}"]),
@@ -156,7 +156,7 @@ async fn start() -> Result<(Shop<OnPostgres>, Server, Arc<Stock>), BoxError> {
                 .route("/optional/{name}", web::post().to(reserve))
                 .route("/unlisted/{name}", web::post().to(reserve))
                 .route("/restock", web::post().to(restock))
-                .route("/echo", web::post().to(restock));
+                .route("/echo/{tail:.*}", web::post().to(restock));
             routes.app_data(data.clone()).service(scope);
         },
     );
@@ -230,7 +230,7 @@ async fn transaction_reaches_only_the_routes_that_join() -> Result<(), BoxError>
     assert_eq!(
         shop.synod
             .begin()
-            .send(server.post("/v1/echo"))
+            .send(server.post("/v1/echo/two/segments"))
             .await?
             .text()
             .await?,
