@@ -124,7 +124,7 @@ impl Relay {
         self.in_flight.len() + self.waiting.len()
     }
 
-    /// Changes [`RelayOptions::max_concurrent_runs`].
+    /// Changes [`max_concurrent_runs`](super::RelayOptions::max_concurrent_runs).
     pub fn set_max_concurrent_runs(&mut self, count: usize) {
         self.options.max_concurrent_runs = count.max(1);
     }

@@ -56,7 +56,7 @@ where
 {
     async fn run(&self) -> Result<(), String> {
         let pool = &self.store.connections;
-        let has_worked = || pool.state().worked_at.elapsed() < RECENT_WORK;
+        let has_worked = || pool.idle_time() < RECENT_WORK;
         match self.check_connection().await {
             Err(error) if is_overload(&error) && has_worked() => return Ok(()),
             checked => require_writes(checked)?,

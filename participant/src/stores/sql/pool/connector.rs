@@ -188,7 +188,7 @@ impl<C: Connection + SqlConnection + 'static> DatabaseConnector<C> {
 
     /// Returns whether this process has reason to expect that its next login succeeds.
     #[cfg(feature = "agent")]
-    pub(super) fn is_url_verified(&self) -> bool {
+    pub(in crate::stores) fn is_url_verified(&self) -> bool {
         let source = self.source.as_ref();
         let current = source.and_then(|source| secrets::read_url(&source.setting).ok());
         current.is_some() && current == *lock(&self.verified_url)
@@ -416,7 +416,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Returns the cause of a failed login, without sqlx's prefix.
-pub(super) fn describe(error: &sqlx::Error) -> String {
+pub(in crate::stores) fn describe(error: &sqlx::Error) -> String {
     let text = match error {
         sqlx::Error::Io(error) => error.to_string(),
         sqlx::Error::Database(error) => error.message().to_owned(),

@@ -285,7 +285,7 @@ where
     }
 
     /// Opens and initializes a connection. `timeout` applies to each step.
-    async fn connect(&self, timeout: Duration) -> Result<(C, u64, String), sqlx::Error> {
+    pub(super) async fn connect(&self, timeout: Duration) -> Result<(C, u64, String), sqlx::Error> {
         let mut connection = self.connector.log_in(timeout).await?;
         within_connect_timeout(timeout, self.connector.after_connect.run(&mut connection)).await?;
         // Our transactions are begun and ended with raw SQL, which sqlx does not track.
@@ -322,9 +322,15 @@ where
 }
 
 impl<C: Connection> ConnectionPool<C> {
-    /// Returns whether the server has recently refused a connection, because it has too many.
+    /// Returns whether the server has refused the latest attempt to connect.
     pub(super) fn is_refused(&self) -> bool {
         self.state().refusal.is_some()
+    }
+
+    /// Returns the time since a connection last completed a statement.
+    #[cfg(feature = "agent")]
+    pub(super) fn idle_time(&self) -> Duration {
+        self.state().worked_at.elapsed()
     }
 
     fn state(&self) -> MutexGuard<'_, PoolState<C>> {

@@ -112,7 +112,7 @@ where
 
     /// Waits until no probe runs, and holds off the next one. The agent's limit has one connection for probes and test logins.
     #[cfg(feature = "agent")]
-    pub(super) async fn pause_probes(&self) -> impl Drop {
+    pub(in crate::stores) async fn pause_probes(&self) -> impl Drop {
         self.probe.latest.lock().await
     }
 

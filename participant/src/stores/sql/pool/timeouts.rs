@@ -7,14 +7,14 @@ use std::time::Duration;
 /// allows for a slow server.
 pub(super) const SETUP_STEP_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), SLOW_STEP_TIMEOUT];
 
-pub(super) const SLOW_STEP_TIMEOUT: Duration = Duration::from_secs(5);
+pub(in crate::stores) const SLOW_STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Builds a timeout error.
 pub(in crate::stores) fn timeout_error(what: &str) -> sqlx::Error {
     std::io::Error::new(std::io::ErrorKind::TimedOut, what).into()
 }
 
-pub(super) fn is_timeout(error: &sqlx::Error) -> bool {
+pub(in crate::stores) fn is_timeout(error: &sqlx::Error) -> bool {
     matches!(error, sqlx::Error::Io(error) if error.kind() == std::io::ErrorKind::TimedOut)
 }
 
@@ -29,7 +29,7 @@ pub(in crate::stores) async fn with_timeout<T, E: From<sqlx::Error>>(
     result.unwrap_or_else(|_| Err(timeout_error("the server did not respond in time").into()))
 }
 
-pub(super) async fn within_connect_timeout<T>(
+pub(in crate::stores) async fn within_connect_timeout<T>(
     timeout: Duration,
     connecting: impl Future<Output = Result<T, sqlx::Error>>,
 ) -> Result<T, sqlx::Error> {
