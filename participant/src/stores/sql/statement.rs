@@ -111,7 +111,7 @@ pub(in crate::stores) trait MessageSql: Sync {
     /// Returns the condition that the row `head` follows no retry of its key, and no dead letter that holds it back.
     fn follows_no_failure(&self, queue: &Queue, policy: DeadLetterPolicy) -> Statement;
 
-    /// Returns the condition that the row `head` follows no [held](super::waiting_rows) row of its key.
+    /// Returns the condition that the row `head` follows no [held](super::messages::waiting_rows) row of its key.
     fn follows_no_held_row(&self, queue: &Queue) -> Statement;
 
     /// Returns a query for `sequence`, `id` and `message_key` of the first rows that are ready and meet the condition.

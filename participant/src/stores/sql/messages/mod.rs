@@ -6,4 +6,4 @@ pub(super) mod outbox;
 pub(super) mod outbox_rows;
 mod polls;
 pub(super) mod steps;
-mod waiting_rows;
+pub(super) mod waiting_rows;
