@@ -46,7 +46,7 @@ impl TransactionOptions {
         self
     }
 
-    /// Sets how long [`commit`](Transaction::commit) waits, after the decision, until the databases of all
+    /// Sets how long [`commit`](super::Transaction::commit) waits, after the decision, until the databases of all
     /// services show the changes. Defaults to 10 s. With zero, it returns at the decision.
     #[must_use]
     pub fn visibility_timeout(mut self, timeout: Duration) -> Self {
