@@ -359,9 +359,9 @@ async fn concurrent_branches_share_syncs() {
         futures::future::join_all(calls).await;
     }
     // In each step the writer performs two commits of two syncs each: one for the first request, and one for
-    // all the others.
+    // all the others. redb also syncs when a commit grows the file, which depends on where the first batch ends.
     let syncs = disk.sync_count() - before;
-    assert!(syncs <= 8, "{syncs} syncs for {BRANCH_COUNT} branches");
+    assert!(syncs <= 4 * 3, "{syncs} syncs for {BRANCH_COUNT} branches");
     assert_eq!(row_count(&store, "t") as u64, BRANCH_COUNT);
 }
 
