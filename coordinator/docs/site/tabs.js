@@ -93,7 +93,9 @@
 
   document.querySelectorAll('.tabs').forEach(build);
   // A language's own pages, such as its quickstart, select that language for the pages that follow.
-  const ofPage = LANGUAGES.find((language) => location.pathname.includes(`/develop/${language.toLowerCase()}/`));
+  const ofPage = LANGUAGES.find((language) =>
+    location.pathname.includes(`/develop/${language.toLowerCase()}/`),
+  );
   select(ofPage ?? storedLanguage() ?? LANGUAGES[0]);
   revealTarget();
   addEventListener('hashchange', revealTarget);
