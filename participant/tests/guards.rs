@@ -12,7 +12,8 @@ use std::time::Duration;
 use crate::redb_support::in_memory;
 use crate::support::store::MemoryStore;
 use crate::support::{
-    DELIVERY_TIMEOUT, TestService, call_in_process, commit, deadlock, eventually, numbers, rollback_only,
+    DELIVERY_TIMEOUT, TestService, attach_and_settle, call_in_process, commit, deadlock, eventually, numbers,
+    rollback_only,
 };
 use anyhow::Context as _;
 use futures::FutureExt as _;
@@ -64,8 +65,8 @@ impl Shop {
         let coordinator = Coordinator::start().await.unwrap();
         let participant = coordinator.participant().await.unwrap();
         Self {
-            orders: attach(&participant).await,
-            stock: attach(&participant).await,
+            orders: attach_and_settle(&participant, in_memory(RedbOptions::default())).await,
+            stock: attach_and_settle(&participant, in_memory(RedbOptions::default())).await,
             coordinator,
             participant,
         }

@@ -19,7 +19,9 @@ use tonic::Code;
 
 use crate::http::{client, serve};
 use crate::support::shop::{ShopClient, item};
-use crate::support::{call, call_in_process, commit, eventually, rollback_only, serve_under, transactional};
+use crate::support::{
+    attach_and_settle, call, call_in_process, commit, eventually, rollback_only, serve_under, transactional,
+};
 
 #[derive(Clone)]
 struct Inventory {
@@ -93,7 +95,7 @@ impl Fixture {
         let directory = tempfile::tempdir().unwrap();
         let store = RedbDatabase::open(directory.path().join("stock.redb")).unwrap();
         let inventory = Inventory {
-            database: callee.attach(store).await.unwrap(),
+            database: attach_and_settle(&callee, store).await,
             hook_reads: Arc::default(),
         };
         let handler = async |State(inventory): State<Inventory>,

@@ -12,8 +12,10 @@ pub mod store;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use http::{Method, StatusCode};
-use synod::resource::ResourceError;
+use synod::resource::{ResourceError, ResourceManager as _};
+use synod::stores::redb::RedbDatabase;
 use synod::{Attached, BoxError, Error, IncomingCall, Participant, Transaction, TransactionHandle};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -33,6 +35,18 @@ pub async fn eventually(what: &str, mut is_reached: impl FnMut() -> bool) {
     tokio::time::timeout(Duration::from_secs(25), reached)
         .await
         .unwrap_or_else(|_| panic!("timed out waiting until: {what}"));
+}
+
+/// Attaches a store, and waits until the session has recorded the coordinator's addresses in it. That write runs in the background,
+/// and would appear in the store's `lock_counts`.
+pub async fn attach_and_settle(participant: &Participant, store: RedbDatabase) -> Attached<RedbDatabase> {
+    let ledger = store.ledger().unwrap();
+    let db = participant.attach(store).await.unwrap();
+    eventually("the addresses are recorded", || {
+        matches!(ledger.addresses().now_or_never(), Some(Ok(Some(_)))) && db.lock_counts() == (0, 0)
+    })
+    .await;
+    db
 }
 
 /// A test service: a participant with one database.
