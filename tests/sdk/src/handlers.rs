@@ -49,7 +49,7 @@ impl<'a> Published<'a> {
     pub(crate) async fn progress(&self) -> Option<Progress> {
         let columns = "CONCAT(attempt_count, ' ', failed_count, ' ', \
                        CASE WHEN is_dead THEN 'dead' ELSE 'pending' END, ' ', COALESCE(reason, ''))";
-        let row = self.run(&format!("SELECT {columns} FROM"), "").await.pop()?;
+        let row = self.select(columns).await?;
         let [attempt_count, failed_count, state, reason] = Vec::from_iter(row.splitn(4, ' '))[..] else {
             panic!("unexpected row: {row}");
         };
@@ -87,7 +87,7 @@ impl<'a> Published<'a> {
 
     /// Removes the message, because other cases wait for an empty outbox.
     pub(crate) async fn discard(&self) {
-        self.run("DELETE FROM", "").await;
+        self.write("DELETE FROM", "").await;
     }
 
     async fn skip_backoff(&self) {
@@ -96,14 +96,23 @@ impl<'a> Published<'a> {
     }
 
     async fn update(&self, assignments: &str) {
-        self.run("UPDATE", &format!("SET {assignments}")).await;
+        self.write("UPDATE", &format!("SET {assignments}")).await;
     }
 
-    /// Runs a statement on the message's row, given its parts before and after the table's name.
-    async fn run(&self, before: &str, after: &str) -> Vec<String> {
+    async fn select(&self, column: &str) -> Option<String> {
         let table = self.world.system_table("synod_outbox");
-        let sql = format!("{before} {table} {after} WHERE message_key = '{}'", self.key);
-        self.world.query("a", &sql).await
+        let sql = format!("SELECT {column} FROM {table} WHERE message_key = '{}'", self.key);
+        self.world.query("a", &sql).await.pop()
+    }
+
+    /// Runs a statement on the message's row, given its parts before and after the table's name. It names the primary key,
+    /// because InnoDB locks every row that a statement scans, and the statement would then deadlock with a relay.
+    async fn write(&self, before: &str, after: &str) {
+        if let Some(sequence) = self.select("CONCAT(sequence)").await {
+            let table = self.world.system_table("synod_outbox");
+            let sql = format!("{before} {table} {after} WHERE sequence = {sequence}");
+            self.world.query("a", &sql).await;
+        }
     }
 }
 
