@@ -1,10 +1,6 @@
 //! Tests of a three-replica cluster on real sockets and disks: outcomes, redirects, crashes, shutdowns and
 //! restarts.
 
-use crate::support::{
-    RawSession, TestCluster, abort_call, commit, commit_call, deliver, eventually, gtid, named, resource,
-    within,
-};
 use synod_proto::history::EncodedReport;
 use synod_proto::ids::{ClusterId, Gtid, RequestId};
 use synod_proto::routing::RoutingHints;
@@ -13,6 +9,9 @@ use synod_proto::session::{
     SessionResponse, TransactionStatus, TransactionSummary,
 };
 use synod_proto::v1;
+use synod_rigs::in_process::TestCluster;
+use synod_rigs::session::{RawSession, abort_call, commit, commit_call, deliver, gtid, named, resource};
+use synod_rigs::{eventually, within};
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -180,7 +179,7 @@ async fn a_session_decides_delivers_and_acknowledges() {
             let TransactionStatus::Committed { branches, .. } = status else {
                 panic!("{status:?}")
             };
-            (branches[0].completion == CompletionStatus::Acknowledged).then_some(())
+            branches[0].completion == CompletionStatus::Acknowledged
         })
         .await;
     })

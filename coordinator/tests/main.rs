@@ -11,4 +11,3 @@ mod log_format;
 mod log_storage;
 mod log_support;
 mod services;
-mod support;

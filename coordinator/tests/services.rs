@@ -1,9 +1,5 @@
 //! Tests of a cluster's gRPC interface: limits, error messages and health checks.
 
-use crate::support::{
-    RawSession, STEP_TIMEOUT, TestCluster, abort_call, commit, commit_call, deliver, eventually, gtid,
-    gtid_at, named, now, resource, within,
-};
 use bytes::Bytes;
 use std::time::Duration;
 use synod_proto::history::EncodedReport;
@@ -11,6 +7,11 @@ use synod_proto::ids::{ClusterId, RequestId};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse};
 use synod_proto::{codec, v1};
+use synod_rigs::in_process::TestCluster;
+use synod_rigs::session::{
+    RawSession, abort_call, commit, commit_call, deliver, gtid, gtid_at, named, now, resource,
+};
+use synod_rigs::{STEP_TIMEOUT, eventually, within};
 use synod_snapshots::{assert_snapshot, transcript, without_numbers};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

@@ -7,7 +7,7 @@ use std::process::Output;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use synod_processes::process::{ChildProcess, Signal, send_signal};
+use synod_rigs::process::{ChildProcess, Signal, send_signal};
 use synod_snapshots::transcript;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{ChildStderr, Command};

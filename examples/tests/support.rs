@@ -4,7 +4,7 @@ use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
-use synod_processes::process::ChildProcess;
+use synod_rigs::process::ChildProcess;
 use tokio::process::Command;
 
 /// Builds the example's command, with stdout and stderr piped.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::support::coordinator::{TestCoordinator, now};
 use crate::support::shop::{Item, ShopClient, handler, item};
 use crate::support::{
-    TestService, adding, call, code_and_message, commit, eventually, numbers, rollback_only, serve_bare,
+    TestService, adding, before_deadline, call, code_and_message, commit, numbers, rollback_only, serve_bare,
     serve_under, transactional,
 };
 use prost::Message as _;
@@ -162,7 +162,7 @@ async fn a_panic_is_a_vote_to_abort() {
         let expected = "the work panicked and was rolled back: out of cheese";
         assert_eq!(code_and_message(&status), (Code::Internal, expected));
         rollback_only(txn).await;
-        eventually("the abort is proposed", || {
+        before_deadline("the abort is proposed", || {
             !coordinator.abort_causes(gtid).is_empty()
         })
         .await;
@@ -186,7 +186,7 @@ async fn call_fails_at_the_deadline() {
     let txn = service.participant.begin_with(options).unwrap();
     let ended = call(&txn, &channel, "bolt", 1).await;
     assert!(ended.is_err(), "{ended:?}");
-    eventually("the deadline has passed", || {
+    before_deadline("the deadline has passed", || {
         now() > txn.gtid().began_at().plus(200)
     })
     .await;

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::shared_branches::coordinator::TestCluster;
 use crate::support::coordinator::TestCoordinator;
 use crate::support::shop::{ShopClient, handler, item};
 use crate::support::store::MemoryStore;
 use crate::support::{self, DELIVERY_TIMEOUT, call};
 use synod::stores::redb::RedbDatabase;
 use synod::{Attached, BoxError, ClusterId, IncomingCall, Participant, RetryOptions};
+use synod_rigs::in_process::TestCluster;
 use synod_snapshots::{assert_snapshot, transcript};
 use tonic::{Code, Response, Status};
 

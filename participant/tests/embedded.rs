@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::coordinator::TestCoordinator;
-use crate::support::{DELIVERY_TIMEOUT, call_in_process, commit, eventually, rollback_only};
+use crate::support::{DELIVERY_TIMEOUT, before_deadline, call_in_process, commit, rollback_only};
 use synod::resource::ResourceError;
 use synod::stores::redb::{RedbDatabase, RedbFile, RedbOptions};
 use synod::{Attached, BoxError, Participant, RetryOptions, Transaction, TransactionHandle};
@@ -107,8 +107,8 @@ async fn c9_restarted_service_recovers_in_doubt_branches() {
 
     let restarted = open(&initiator, &path).await;
     assert_eq!(restarted.id(), a.id());
-    eventually("the branch is finished", || balance(&restarted, "x") == Some(70)).await;
-    eventually("nothing is in doubt", || initiator.in_doubt().is_empty()).await;
+    before_deadline("the branch is finished", || balance(&restarted, "x") == Some(70)).await;
+    before_deadline("nothing is in doubt", || initiator.in_doubt().is_empty()).await;
     drop(txn);
 }
 
@@ -170,7 +170,7 @@ async fn a_transaction_does_not_wait_for_itself() {
         !synod::is_retryable(&rollback_only(txn).await),
         "a retry would hit the same conflict"
     );
-    eventually("the locks are released", || a.lock_counts() == (0, 0)).await;
+    before_deadline("the locks are released", || a.lock_counts() == (0, 0)).await;
 }
 
 /// Dropping a transaction releases the locks of its idle and prepared branches, so the next transaction does

@@ -26,7 +26,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Request, Response, Status};
 
-use crate::messages::support::{TOPIC, append, effects, eventually, memory};
+use crate::messages::support::{TOPIC, append, before_deadline, effects, memory};
 
 const INBOX: &str = "billing";
 
@@ -326,7 +326,7 @@ async fn h9_crash_interrupts_only_the_runs_without_a_result() {
     let ((), second) = tokio::join!(biased; first, sink.send(vec![message("b", 2)]));
     assert_eq!(second.unwrap_err().kind, SendErrorKind::Interrupted);
 
-    eventually("the port is closed", async || {
+    before_deadline("the port is closed", async || {
         sink.send(vec![message("b", 2)]).await.unwrap_err().kind == SendErrorKind::Unavailable
     })
     .await;
@@ -384,7 +384,7 @@ async fn unresponsive_consumer_times_out() {
     let outbox = Outbox::builder(&orders).consumer(consumer).open().await.unwrap();
     publish_round(&outbox, &orders, 1, 0).await;
     let mut sent_count = 0;
-    eventually("the message is sent again", async || {
+    before_deadline("the message is sent again", async || {
         sent_count += unresponsive
             .take_requests()
             .iter()
@@ -393,7 +393,7 @@ async fn unresponsive_consumer_times_out() {
         sent_count > 1
     })
     .await;
-    eventually("no request is open", async || {
+    before_deadline("no request is open", async || {
         Arc::strong_count(&open_requests) == 1
     })
     .await;
@@ -443,7 +443,7 @@ async fn h6_consumer_shuts_down_under_load_with_sender_connected() {
     let outbox = Outbox::builder(&orders).consumer(consumer).open().await.unwrap();
     let status = async || Admin::outbox(&orders).status().await.unwrap().remove(0);
     publish_round(&outbox, &orders, KEY_COUNT, 0).await;
-    eventually("the status names the address", async || {
+    before_deadline("the status names the address", async || {
         status().await.relay_error.contains(&port.url())
     })
     .await;
@@ -453,12 +453,12 @@ async fn h6_consumer_shuts_down_under_load_with_sender_connected() {
         publish_round(&outbox, &orders, KEY_COUNT, round).await;
         if round % (ROUND_COUNT / (RESTART_COUNT + 1)) == 0 {
             let is_flowing = async || effects(&billing, "0").split(' ').count() + 5 > round;
-            eventually("messages flow", is_flowing).await;
+            before_deadline("messages flow", is_flowing).await;
             server.shut_down().await;
             server = serve_inbox(&port, &billing).await;
         }
     }
-    eventually("the outbox is empty, without an error", async || {
+    before_deadline("the outbox is empty, without an error", async || {
         let status = status().await;
         (status.pending_count, status.dead_count, &*status.relay_error) == (0, 0, "")
     })

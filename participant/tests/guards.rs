@@ -12,8 +12,8 @@ use std::time::Duration;
 use crate::redb_support::in_memory;
 use crate::support::store::MemoryStore;
 use crate::support::{
-    DELIVERY_TIMEOUT, TestService, attach_and_settle, call_in_process, commit, deadlock, eventually, numbers,
-    rollback_only,
+    DELIVERY_TIMEOUT, TestService, attach_and_settle, before_deadline, call_in_process, commit, deadlock,
+    numbers, rollback_only,
 };
 use anyhow::Context as _;
 use futures::FutureExt as _;
@@ -159,7 +159,7 @@ fn prepared_count(db: &Db) -> usize {
 }
 
 async fn wait_until_idle(participant: &Participant, db: &Db) {
-    eventually("no lock is held and no branch is prepared", || {
+    before_deadline("no lock is held and no branch is prepared", || {
         db.lock_counts() == (0, 0) && prepared_count(db) == 0 && participant.in_doubt().is_empty()
     })
     .await;
@@ -452,7 +452,7 @@ async fn drop_during_prepare(services: &[TestService], future: impl Future) {
     let are_preparing = || services.iter().all(|service| service.store.prepare_count() == 1);
     tokio::select! {
         _ = future => panic!("the prepares are paused"),
-        () = eventually("all databases are preparing", are_preparing) => {}
+        () = before_deadline("all databases are preparing", are_preparing) => {}
     }
 }
 
@@ -469,7 +469,7 @@ async fn c13_parallel_prepares_survive_a_dropped_commit() {
     drop_during_prepare(&services, txn.commit()).await;
     barrier.wait().await;
     for service in &services {
-        eventually("the branch is committed", || {
+        before_deadline("the branch is committed", || {
             service.store.numbers() == numbers(&[("order", 1)])
         })
         .await;
@@ -491,7 +491,7 @@ async fn c13_parallel_prepares_survive_a_disconnected_caller() {
     });
     drop_during_prepare(&services, call).await;
     barrier.wait().await;
-    eventually("the session knows both branches", || {
+    before_deadline("the session knows both branches", || {
         shop.participant.in_doubt().len() == 2
     })
     .await;
@@ -575,7 +575,7 @@ async fn c13_work_dropped_at_every_await_point_votes_to_abort() -> TestResult {
             rollback_only(txn).await;
             shop.wait_until_idle().await;
             wait_until_idle(&server, &remote.1).await;
-            eventually("all tasks have ended", || task_count() <= initial_task_count).await;
+            before_deadline("all tasks have ended", || task_count() <= initial_task_count).await;
         }
         assert_eq!((shop.counts(), count(&remote.1)), ([2, 1], 1), "{mode:?}");
     }

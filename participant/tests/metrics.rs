@@ -19,7 +19,7 @@ use crate::messages::support::{
 use crate::redb_support::in_memory;
 use crate::support::coordinator::TestCoordinator;
 use crate::support::store::MemoryStore;
-use crate::support::{TestService, commit, deadlock, eventually};
+use crate::support::{TestService, before_deadline, commit, deadlock};
 
 fn register(collector: Box<dyn Collector>) -> Registry {
     let mut registry = Registry::default();
@@ -99,7 +99,7 @@ async fn commit_without_a_response_is_in_doubt_and_its_branch_ages() {
     coordinator.set_silent(false);
     local_commit.wait().await;
     in_doubt.resolve().await.unwrap();
-    eventually("the branch has committed", || value("prepared_branches") == 0.0).await;
+    before_deadline("the branch has committed", || value("prepared_branches") == 0.0).await;
     assert_eq!(value("oldest_prepared_branch_age_seconds"), 0.0);
     orders.participant.shutdown().await;
     assert_eq!(value("connected"), 0.0);

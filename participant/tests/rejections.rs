@@ -10,7 +10,7 @@ use crate::support::coordinator::TestCoordinator;
 use crate::support::log_capture::LogCapture;
 use crate::support::shop::{Handler, ShopClient, handler, item};
 use crate::support::{
-    TestService, adding, call, code_and_message, eventually, rollback_only, serve_bare, transactional,
+    TestService, adding, before_deadline, call, code_and_message, rollback_only, serve_bare, transactional,
 };
 use synod::{AbortKind, BoxError, RetryOptions};
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -229,7 +229,7 @@ async fn abort_cause_records_the_rejection_message() {
     let swallowed = front.serve(forwarding(front, &direct, true)).await;
     let recorded_cause = async |gtid| {
         let is_proposed = || !coordinator.abort_causes(gtid).is_empty();
-        eventually("the abort is proposed", is_proposed).await;
+        before_deadline("the abort is proposed", is_proposed).await;
         let cause = coordinator.abort_causes(gtid).remove(0);
         (cause.kind, cause.text)
     };

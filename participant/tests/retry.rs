@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use crate::support::coordinator::TestCoordinator;
-use crate::support::{DELIVERY_TIMEOUT, TestService, deadlock, eventually, numbers};
+use crate::support::{DELIVERY_TIMEOUT, TestService, before_deadline, deadlock, numbers};
 use futures::FutureExt as _;
 use synod::outbox::PublishError;
 use synod::resource::ResourceError;
@@ -43,7 +43,7 @@ async fn retry_after_a_conflict() {
         (1, 3, numbers(&[("order", 1)]))
     );
     let first = *gtids.lock().unwrap().first().expect("three");
-    eventually("the abort cause contains the store's error", || {
+    before_deadline("the abort cause contains the store's error", || {
         let causes = coordinator.abort_causes(first);
         causes.iter().any(|cause| cause.text.contains("`stock`/bolt"))
     })
@@ -119,7 +119,7 @@ async fn retry_resolves_a_commit_in_doubt() {
     };
     // The coordinator resumes responding once this attempt's outcome has been requested.
     let resume_responses = async |attempt: usize| {
-        eventually("the outcome is requested", || {
+        before_deadline("the outcome is requested", || {
             let gtids = gtids.lock().unwrap();
             let gtid = gtids.get(attempt - 1);
             gtid.is_some_and(|gtid| coordinator.proposals_for(*gtid).len() > 1)
@@ -371,11 +371,11 @@ async fn cancelled_work_aborts_although_it_has_kept_its_transaction() {
     });
     tokio::select! {
         placed = placing => panic!("the work has ended: {placed:?}"),
-        () = eventually("the work has written", || kept.get().is_some()) => {}
+        () = before_deadline("the work has written", || kept.get().is_some()) => {}
     }
     let kept = kept.get().unwrap();
     assert_eq!(kept.outcome(), Some(TransactionOutcome::Aborted));
-    eventually("the abort is proposed", || {
+    before_deadline("the abort is proposed", || {
         !coordinator.abort_causes(kept.gtid()).is_empty()
     })
     .await;

@@ -20,7 +20,8 @@ use tonic::Code;
 use crate::http::{client, serve};
 use crate::support::shop::{ShopClient, item};
 use crate::support::{
-    attach_and_settle, call, call_in_process, commit, eventually, rollback_only, serve_under, transactional,
+    attach_and_settle, before_deadline, call, call_in_process, commit, rollback_only, serve_under,
+    transactional,
 };
 
 #[derive(Clone)]
@@ -204,7 +205,7 @@ async fn t15_routes_serve_requests_without_a_transaction_as_declared() {
         let response = request.send().await.unwrap();
         assert_eq!(response.status(), status, "{response:?}");
     }
-    eventually("the hook has run", || {
+    before_deadline("the hook has run", || {
         *fixture.inventory.hook_reads.lock().unwrap() == [1]
     })
     .await;
@@ -247,7 +248,7 @@ async fn t26_grpc_methods_have_the_same_modes_and_checks() {
         .call(item("reserve=nut", 0))
         .await
         .unwrap();
-    eventually("the method has committed", || {
+    before_deadline("the method has committed", || {
         fixture.inventory.reserved("nut") == 1
     })
     .await;
@@ -299,7 +300,7 @@ async fn t27_hooks_run_only_after_their_own_execution_has_committed() {
     let response = execute("join/reserve=bolt,bad-hook,hook").await;
     repeated.complete(response.status(), response.headers()).unwrap();
     commit(txn).await;
-    eventually("no hook is waiting", || Arc::weak_count(hook_reads) == 0).await;
+    before_deadline("no hook is waiting", || Arc::weak_count(hook_reads) == 0).await;
     assert_eq!(*hook_reads.lock().unwrap(), [1]);
     assert!(fixture.has_metric(r#"hook_failures_total{reason="failed"} 1"#));
 

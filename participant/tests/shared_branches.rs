@@ -1,10 +1,6 @@
 //! Tests of shared branches, which span several calls and are prepared at commit time (T3). They use three
 //! real coordinator replicas and real redb files, over loopback.
 
-#[path = "../../coordinator/tests/support/mod.rs"]
-#[allow(dead_code, reason = "another package's tests use the remaining helpers")]
-pub(crate) mod coordinator;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +8,13 @@ use std::time::Duration;
 use crate::support::duplicating::{DelayedDuplicateChannel, DuplicatingChannel};
 use crate::support::shop::{Handler, Item, ShopClient, handler, item};
 use crate::support::{DELIVERY_TIMEOUT, call, commit, rollback_only, transactional};
-use coordinator::TestCluster;
 use synod::grpc::call_id;
 use synod::resource::ResourceError;
 use synod::stores::redb::{RedbDatabase, RedbOptions};
 use synod::{AbortKind, Attached, Error, IncomingCall, Participant, Transaction, TransactionStatus};
 use synod_conformance::MemoryDisk;
+use synod_rigs::eventually;
+use synod_rigs::in_process::TestCluster;
 use synod_snapshots::{assert_snapshot, transcript};
 use tempfile::TempDir;
 use tokio::sync::Notify;
@@ -88,8 +85,8 @@ impl StockService {
 
     /// Waits until no branch is prepared and no lock is held.
     async fn wait_until_idle(&self) {
-        coordinator::eventually("no lock is held", async || {
-            (self.stock.lock_counts().0 == 0 && self.participant.in_doubt().is_empty()).then_some(())
+        eventually("no lock is held", async || {
+            self.stock.lock_counts().0 == 0 && self.participant.in_doubt().is_empty()
         })
         .await;
     }
@@ -273,8 +270,8 @@ async fn call_during_prepare_aborts() {
     drop(client);
     let (held, before) = (disk.hold_syncs(), disk.operation_count());
     let committing = tokio::spawn(txn.commit());
-    coordinator::eventually("the prepare has started", async || {
-        (disk.operation_count() > before).then_some(())
+    eventually("the prepare has started", async || {
+        disk.operation_count() > before
     })
     .await;
     channel.send_duplicate.notify_one();

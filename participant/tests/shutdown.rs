@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 
 use crate::support::log_capture::LogCapture;
 use crate::support::store::MemoryStore;
-use crate::support::{TestService, call_in_process, commit, eventually, numbers};
+use crate::support::{TestService, before_deadline, call_in_process, commit, numbers};
 
 /// A shutdown timeout that a test must not reach.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -26,7 +26,7 @@ async fn start(coordinator: &Coordinator, shutdown_timeout: Duration) -> TestSer
 async fn begin_shutdown(participant: &Participant) -> JoinHandle<()> {
     let stopping = participant.clone();
     let shutdown = tokio::spawn(async move { stopping.shutdown().await });
-    eventually("the shutdown has begun", || !participant.is_ready()).await;
+    before_deadline("the shutdown has begun", || !participant.is_ready()).await;
     shutdown
 }
 
@@ -73,7 +73,7 @@ async fn commit_that_is_preparing_completes_during_a_shutdown() {
     orders.add(&txn, "order", 1).await;
     orders.store.pause_next_prepare(&barrier);
     let committing = tokio::spawn(txn.commit());
-    eventually("the prepare has begun", || orders.store.prepare_count() == 1).await;
+    before_deadline("the prepare has begun", || orders.store.prepare_count() == 1).await;
     let shutdown = begin_shutdown(&orders.participant).await;
     barrier.wait().await;
     shutdown.await.unwrap();

@@ -22,7 +22,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::redb_support::in_memory;
 use crate::support::log_capture::set_subscriber;
-use crate::support::{call_in_process, eventually};
+use crate::support::{before_deadline, call_in_process};
 
 /// `#1` is the first gtid. Messages start new trees, because only `opentelemetry` carries their context.
 const EXPECTED: &str = "\
@@ -121,7 +121,7 @@ async fn spans_of_a_retried_transaction_form_one_tree_under_the_callers_span() -
         let has = |name| spans.iter().any(|span| span.name() == name);
         has("confirm payment") && has("process placed") && spans.iter().all(|span| span.is_closed)
     };
-    eventually("every span has ended", is_complete).await;
+    before_deadline("every span has ended", is_complete).await;
     let spans = spans.0.lock().unwrap();
     let tree = tree(&spans, None, "");
     assert!(tree == EXPECTED, "expected:\n{EXPECTED}\nrecorded:\n{tree}");

@@ -8,7 +8,8 @@ use crate::support::coordinator::TestCoordinator;
 use crate::support::shop::{ShopClient, item};
 use crate::support::store::MemoryStore;
 use crate::support::{
-    DELIVERY_TIMEOUT, TestService, adding, call, code_and_message, commit, eventually, numbers, rollback_only,
+    DELIVERY_TIMEOUT, TestService, adding, before_deadline, call, code_and_message, commit, numbers,
+    rollback_only,
 };
 use futures::FutureExt as _;
 use synod::grpc::call_id;
@@ -176,7 +177,7 @@ async fn a_dropped_commit_future_still_commits() {
         let mut commit = Box::pin(txn.commit());
         assert!(futures::poll!(&mut commit).is_pending());
     }
-    eventually("the transaction is applied", || {
+    before_deadline("the transaction is applied", || {
         orders.store.numbers() == numbers(&[("order", 1)])
     })
     .await;
@@ -268,7 +269,7 @@ async fn more_than_64_branches_are_invalid() {
         Err(Error::Invalid(text)) => assert_snapshot!(text),
         other => panic!("{other:?}"),
     }
-    eventually("the notified branches are rolled back", || {
+    before_deadline("the notified branches are rolled back", || {
         orders.store.prepared().len() <= 1
     })
     .await;

@@ -1,7 +1,7 @@
 //! Tests of `synod bench` against a real cluster.
 
 use crate::cli::{dev, directory, run_json};
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 /// Every transaction completes, none aborts, and no delivery remains pending at the leader.
 #[tokio::test]

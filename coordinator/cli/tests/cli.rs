@@ -1,13 +1,13 @@
 //! End-to-end tests of the binary: output streams, exit codes and startup errors.
 
 use crate::shell::Shell;
-use crate::support::{gtid_at, now};
 use rustix::process::getuid;
 use serde_json::Value;
 use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
-use synod_processes::process::{ChildProcess, ReservedPort};
+use synod_rigs::process::{ChildProcess, ReservedPort};
+use synod_rigs::session::{gtid_at, now};
 use synod_snapshots::transcript;
 use tempfile::TempDir;
 use tokio::net::TcpListener;

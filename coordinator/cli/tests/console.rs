@@ -5,10 +5,10 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use synod_console::text::shell_word;
-use synod_processes::cluster::Cluster;
-use synod_processes::console::{ConsoleProcess, ConsoleUrl};
-use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, ReservedPort, command, run};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::console::{ConsoleProcess, ConsoleUrl};
+use synod_rigs::eventually;
+use synod_rigs::process::{ChildProcess, ReservedPort, command, run};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -25,7 +25,7 @@ async fn request(address: &str, host: &str, line: &str) -> String {
 async fn await_text(url: &ConsoleUrl, path: &str, text: &str) {
     eventually(&format!("{path} shows `{text}`"), async || {
         let page = request(&url.address, &url.address, &format!("GET {}", url.target(path))).await;
-        page.contains(text).then_some(())
+        page.contains(text)
     })
     .await;
 }
@@ -247,7 +247,7 @@ async fn endpoint_of_a_removed_replica_does_not_degrade_the_cluster() {
         "member", "replace", "3", "4", "--author", "ada", "--reason", "a test",
     ];
     eventually("replica 4 replaces replica 3", async || {
-        (cluster.cli(&replace).await.0 == Some(0)).then_some(())
+        cluster.cli(&replace).await.0 == Some(0)
     })
     .await;
     // A console that starts now never learns which replica was at that address.

@@ -2,13 +2,13 @@
 
 use crate::cli::{dev, directory, json, run, run_json};
 use crate::shell::Shell;
-use crate::support::{gtid, now};
 use serde_json::json;
 use std::path::Path;
 use std::process::Output;
 use synod::resource::{BranchContext, ResourceManager as _};
 use synod::stores::redb::{RedbDatabase, RedbFile};
 use synod::{BranchId, CallId, ClusterId, ExecutionId, UnixMillis};
+use synod_rigs::session::{gtid, now};
 use synod_snapshots::transcript;
 
 const OLD: ClusterId = ClusterId([7; 16]);

@@ -14,7 +14,4 @@ mod restore;
 mod security;
 mod shell;
 mod signals;
-#[allow(dead_code, reason = "the coordinator's own tests use the rest")]
-#[path = "../../tests/support/mod.rs"]
-mod support;
 mod upgrade;

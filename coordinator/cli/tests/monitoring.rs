@@ -4,9 +4,9 @@ use crate::cli::{STEP_TIMEOUT, directory, run};
 use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::Value;
 use std::fs;
-use synod_processes::eventually;
-use synod_processes::metrics::{Scrape, get};
-use synod_processes::process::ReservedPort;
+use synod_rigs::eventually;
+use synod_rigs::metrics::{Scrape, get};
+use synod_rigs::process::ReservedPort;
 
 /// Returns the level and the message of each line of JSON log output.
 fn parse_log(output: &[u8]) -> Vec<(String, String)> {

@@ -5,9 +5,9 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 use std::process::Stdio;
-use synod_processes::eventually;
-use synod_processes::metrics::get;
-use synod_processes::process::ChildProcess;
+use synod_rigs::eventually;
+use synod_rigs::metrics::get;
+use synod_rigs::process::ChildProcess;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::process::Command;
@@ -32,11 +32,7 @@ async fn start(data: &Path, prepare: &str, log: &str, stderr: impl Into<Stdio>) 
 
 async fn wait_for_leader(address: &str) {
     eventually("the replica responds as the leader", async || {
-        run(&["status", "--endpoints", address])
-            .await
-            .status
-            .success()
-            .then_some(())
+        run(&["status", "--endpoints", address]).await.status.success()
     })
     .await;
 }

@@ -1,15 +1,16 @@
 //! A restore drill that runs the commands documented in `coordinator/docs/operate/backup.md`.
 
 use crate::cli::{directory, json, run, run_json};
-use crate::support::{RawSession, STEP_TIMEOUT, commit_call, eventually, gtid, named, resource, within};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
-use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_proto::ids::{BranchId, Gtid, ResourceId};
 use synod_proto::session::{InquiryResult, Outcome, SessionRequest, SessionResponse};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::session::{RawSession, commit_call, gtid, named, resource};
+use synod_rigs::{STEP_TIMEOUT, eventually, within};
 use tokio::time::{Instant, sleep};
 
 /// Runs the documented command that starts with `beginning`, with some arguments replaced and others added.

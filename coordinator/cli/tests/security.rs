@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use synod::Participant;
 use synod::grpc::AdminAccess;
 use synod::stores::redb::RedbDatabase;
-use synod_processes::eventually;
-use synod_processes::process::ReservedPort;
+use synod_rigs::eventually;
+use synod_rigs::process::ReservedPort;
 use synod_snapshots::transcript;
 use synod_tls::issue::{Authority, KeyedCertificate};
 use synod_tls::{Roles, Tls};
@@ -89,7 +89,7 @@ async fn commands_of_the_guides_set_up_a_cluster_and_rotate_its_ca() {
     let with_old = format!("{status} --tls-cert old/tls.crt --tls-key old/tls.key");
     eventually("every replica rejects the old CA", async || {
         let (exit, text) = shell.run(&with_old).await;
-        (exit == Some(1) && text.matches("does not trust the CA").count() == 4).then_some(())
+        exit == Some(1) && text.matches("does not trust the CA").count() == 4
     })
     .await;
 }
@@ -164,12 +164,12 @@ async fn replica_neither_starts_with_nor_reloads_a_certificate_that_its_peers_wo
         shell.prepare(&format!("cp {dir}/* certs/replica/main")).await;
         shell.wait_for(&status, |text| text.contains(expected)).await;
         eventually("a warning in the log", async || {
-            replica.log_output().contains(expected).then_some(())
+            replica.log_output().contains(expected)
         })
         .await;
     }
     eventually("a warning in the metrics", async || {
-        let (_, text) = synod_processes::metrics::get(&metrics, "/metrics").await?;
+        let (_, text) = synod_rigs::metrics::get(&metrics, "/metrics").await?;
         let is_warning = |line: &str| line.starts_with("synod_warnings{") && line.ends_with("} 1");
         text.lines().any(is_warning).then_some(())
     })

@@ -3,8 +3,8 @@
 use crate::cli::{dev, directory};
 use crate::shell::Shell;
 use std::fs;
-use synod_processes::eventually;
-use synod_processes::process::{ReservedPort, Signal};
+use synod_rigs::eventually;
+use synod_rigs::process::{ReservedPort, Signal};
 
 /// The command signals itself, the supervisor and the holder, which must all ignore it.
 #[tokio::test]
@@ -48,10 +48,7 @@ async fn interrupted_backup_leaves_no_file() {
         let mut backup = shell.spawn(&format!(
             "env --default-signal synod backup --to backups/state --timeout-ms 600000 --endpoints {down}"
         ));
-        eventually("the backup has started", async || {
-            (file_count() == 1).then_some(())
-        })
-        .await;
+        eventually("the backup has started", async || file_count() == 1).await;
         backup.signal(signal);
         assert_eq!(
             (backup.wait().await, file_count()),

@@ -20,16 +20,10 @@ fn processes_in(directory: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Returns whether the condition holds within 20 s. The watchdog shell exits shortly after the server.
-fn eventually(condition: impl Fn() -> bool) -> bool {
-    let since = Instant::now();
-    while !condition() {
-        if since.elapsed() > Duration::from_secs(20) {
-            return false;
-        }
-        thread::sleep(Duration::from_millis(10));
-    }
-    true
+/// The watchdog shell exits shortly after the server.
+#[tokio::main(flavor = "current_thread")]
+async fn wait_for_exits(directory: &Path) {
+    synod_rigs::eventually("the processes exit", async || processes_in(directory).is_empty()).await;
 }
 
 fn assert_commits_survive_crash(server: &PrivateServer, name: &str) {
@@ -40,9 +34,7 @@ fn assert_commits_survive_crash(server: &PrivateServer, name: &str) {
     sql("INSERT INTO items VALUES ('bolt', 3)").expect("inserted");
 
     server.kill().expect("killed");
-    assert!(eventually(
-        || processes_in(server.environment.directory.path()).is_empty()
-    ));
+    wait_for_exits(server.environment.directory.path());
     sql("SELECT count FROM items").expect_err("the server is down");
     server.start().expect("starts");
     assert_eq!(
@@ -72,7 +64,7 @@ fn assert_drop_cleans_up(server: PrivateServer) {
     let directory = server.environment.directory.path().to_owned();
     assert!(!processes_in(&directory).is_empty(), "the server is running");
     drop(server);
-    assert!(eventually(|| processes_in(&directory).is_empty()));
+    wait_for_exits(&directory);
     assert!(!directory.exists());
 }
 
@@ -123,7 +115,7 @@ fn watchdog_kills_the_children_of_a_server_with_and_without_proc() {
         let input = server.stdin.as_mut().expect("piped");
         input.write_all(b"KILL\n").expect("written");
         server.wait().expect("exits");
-        assert!(eventually(|| processes_in(directory).is_empty()), "with {proc}");
+        wait_for_exits(directory);
     }
 }
 
@@ -165,9 +157,9 @@ fn exiting_process() {
     std::process::exit(0);
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "needs PostgreSQL and MariaDB"]
-fn servers_are_killed_when_process_exits() {
+async fn servers_are_killed_when_process_exits() {
     let output = Command::new(env::current_exe().expect("path of the test binary"))
         .args(["--exact", "tests::exiting_process", "--ignored", "--nocapture"])
         .output()
@@ -180,7 +172,7 @@ fn servers_are_killed_when_process_exits() {
     assert_eq!(directories.len(), 2, "{output:?}");
     for (_, directory) in directories {
         let directory = Path::new(directory);
-        let is_gone = || !directory.exists() && processes_in(directory).is_empty();
-        assert!(eventually(is_gone), "{} still exists", directory.display());
+        let is_gone = async || !directory.exists() && processes_in(directory).is_empty();
+        synod_rigs::eventually("the server and its directory are gone", is_gone).await;
     }
 }

@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use synod::outbox::{DeadLetterPolicy, MessageState, SendError, sink_fn};
 use synod_conformance::PowerLoss;
 use synod_participant_core::relay::{MAX_INTERRUPTED_ATTEMPTS, MAX_READ_COUNT, NO_RESULT};
+use synod_rigs::eventually;
 use tokio::time::sleep;
 
 use super::support::{
-    Counts, Receiver, RecordingSink, SECOND, Sender, consumer, eventually, list, message, numbers, options,
-    requeue, wait_for_counts,
+    Counts, Receiver, RecordingSink, SECOND, Sender, consumer, list, message, numbers, options, requeue,
+    wait_for_counts,
 };
 use crate::redb_support::{formatted, on_disk, row_count};
 

@@ -10,12 +10,13 @@ use synod::BoxError;
 use synod::inbox::{Delivery, HandlerTransaction, Inbox};
 use synod::outbox::{SendError, SendErrorKind, Sink};
 use synod::stores::redb::{MAX_BRANCH_BYTES, MAX_VALUE_BYTES, RedbDatabase};
+use synod_rigs::eventually;
 use synod_snapshots::{assert_snapshot, transcript};
 use tokio::time::Instant;
 
 use super::support::{
-    Receiver, SECOND, Sender, TOPIC, append, consumer, delivery, effects, eventually, memory, message,
-    numbers, options, wait_for_effects,
+    Receiver, SECOND, Sender, TOPIC, append, consumer, delivery, effects, memory, message, numbers, options,
+    wait_for_effects,
 };
 use crate::redb_support::{in_memory, row_count};
 

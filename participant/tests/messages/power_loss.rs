@@ -7,11 +7,12 @@ use synod::resource::{CoordinatorLink, FinishResult, ResourceManager};
 use synod::stores::redb::RedbDatabase;
 use synod::{BoxError, UnixMillis};
 use synod_conformance::{MemoryDisk, PowerLoss};
+use synod_rigs::eventually;
 use tokio::time::sleep;
 
 use super::support::{
-    Counts, OTHER_TOPIC, Receiver, RecordingSink, SECOND, Sender, consumer, delivery, eventually, list,
-    message, now, options, requeue, wait_for_counts,
+    Counts, OTHER_TOPIC, Receiver, RecordingSink, SECOND, Sender, consumer, delivery, list, message, now,
+    options, requeue, wait_for_counts,
 };
 use crate::redb_support::{
     CLUSTER_ID, at_every_operation, bound, branch, context, formatted, lose_power_if_failed, on_disk,

@@ -8,12 +8,13 @@ use synod::inbox::Inbox;
 use synod::outbox::store::{Failure, OutboxStore, Partitions, Queue, ReadRequest, RelayResults, RowId};
 use synod::outbox::{DeadLetterPolicy, Sink, sink_fn};
 use synod::stores::redb::{RedbDatabase, RedbOptions};
+use synod_rigs::eventually;
 use tokio::sync::{Barrier, Semaphore};
 use tokio::time::sleep;
 
 use super::support::{
-    Counts, Receiver, RecordingSink, SECOND, Sender, TOPIC, append, consumer, effects, eventually, list,
-    memory, message, now, numbers, options, requeue,
+    Counts, Receiver, RecordingSink, SECOND, Sender, TOPIC, append, consumer, effects, list, memory, message,
+    now, numbers, options, requeue,
 };
 use crate::redb_support::in_memory;
 

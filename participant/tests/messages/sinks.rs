@@ -8,11 +8,12 @@ use std::time::Duration;
 use synod::BoxError;
 use synod::outbox::{Delivery, Message, MessageState, SendError, SendErrorKind, Sink, sink_fn};
 use synod_participant_core::relay::{MAX_INTERRUPTED_ATTEMPTS, NO_RESULT};
+use synod_rigs::eventually;
 use tokio::time::sleep;
 
 use super::support::{
-    Counts, OTHER_TOPIC, RecordingSink, SECOND, Sender, TOPIC, consumer, eventually, list, memory, message,
-    numbers, options, wait_for_counts,
+    Counts, OTHER_TOPIC, RecordingSink, SECOND, Sender, TOPIC, consumer, list, memory, message, numbers,
+    options, wait_for_counts,
 };
 use crate::redb_support::{formatted, on_disk};
 use crate::support::log_capture::LogCapture;

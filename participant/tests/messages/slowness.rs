@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use synod::inbox::Inbox;
 use synod::outbox::{Admin, Delivery, SendError, Sink};
+use synod_rigs::eventually;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::support::{
-    Counts, OTHER_TOPIC, RecordingSink, SECOND, Sender, TOPIC, append, consumer, delivery, effects,
-    eventually, memory, numbers,
+    Counts, OTHER_TOPIC, RecordingSink, SECOND, Sender, TOPIC, append, consumer, delivery, effects, memory,
+    numbers,
 };
 
 #[tokio::test(start_paused = true)]

@@ -10,6 +10,7 @@ use synod::outbox::{
 };
 use synod::stores::redb::{RedbDatabase, RedbOptions};
 use synod::{BoxError, UnixMillis};
+use synod_rigs::eventually;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -36,14 +37,6 @@ pub(crate) fn options() -> RedbOptions {
 
 pub(crate) fn memory() -> RedbDatabase {
     in_memory(options())
-}
-
-pub(crate) async fn eventually(what: &str, mut is_reached: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + 50 * SECOND;
-    while !is_reached().await {
-        assert!(Instant::now() < deadline, "never reached: {what}");
-        sleep(Duration::from_millis(10)).await;
-    }
 }
 
 /// Returns `"1 2 … last"`.

@@ -10,6 +10,7 @@ use synod::UnixMillis;
 use synod::cloudevents::{HttpAccess, HttpSink, InboxRoute, SourceOptions};
 use synod::inbox::Inbox;
 use synod::outbox::{Delivery, SendError, SendErrorKind, Sink as _};
+use synod_rigs::eventually;
 use tokio::net::TcpListener;
 
 use super::support::{Receiver, TOPIC, delivery, memory};

@@ -7,9 +7,9 @@ use synod::outbox::{Admin, MessageFilter, MessageState, StoredMessage};
 use synod::steps::{Step, StepContext, Steps};
 
 use super::Orders;
-use super::provider::{Fault, MAX_ATTEMPTS, Provider};
-use crate::shared_branches::coordinator::eventually;
 use crate::support::commit;
+use synod_rigs::eventually;
+use synod_rigs::provider::{Fault, MAX_ATTEMPTS, Provider};
 
 #[tokio::test]
 async fn b22_steps_are_cancelled_in_reverse_order_across_calls_and_each_after_the_previous_one() {
@@ -123,7 +123,7 @@ async fn g5_messages_of_a_step_that_a_deployment_removed_wait_for_its_return() {
     orders.pass_deadlines();
     eventually("both messages wait for a relay", async || {
         let status = admin(&orders).status().await.unwrap().remove(0);
-        (status.pending_count == 2 && status.relay.is_none()).then_some(())
+        status.pending_count == 2 && status.relay.is_none()
     })
     .await;
 

@@ -3,7 +3,6 @@
 
 mod delivery;
 mod outcomes;
-mod provider;
 mod retries;
 mod tries;
 mod values;
@@ -21,7 +20,7 @@ use synod_proto::environment::WallClock;
 
 use crate::redb_support::{formatted, on_disk};
 use crate::support::call_in_process;
-use provider::Provider;
+use synod_rigs::provider::Provider;
 
 const DEADLINE: Duration = Duration::from_secs(300);
 

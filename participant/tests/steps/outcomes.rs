@@ -12,11 +12,11 @@ use synod::{BoxError, RetryOptions, TransactionOptions};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::provider::Provider;
 use super::{DEADLINE, Orders, begin};
 use crate::support::duplicating::DuplicatingChannel;
 use crate::support::shop::{Item, ShopClient, item};
 use crate::support::{call, commit, deadlock, rollback_only, serve, transactional};
+use synod_rigs::provider::Provider;
 
 #[tokio::test]
 async fn step_is_confirmed_after_a_commit_and_cancelled_after_an_abort_or_a_drop() {

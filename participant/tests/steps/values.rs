@@ -9,8 +9,8 @@ use synod::BoxError;
 use synod::steps::{Step, StepContext};
 
 use super::Orders;
-use super::provider::Provider;
 use crate::support::{commit, rollback_only};
+use synod_rigs::provider::Provider;
 
 trait Value: Clone + Debug + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static {}
 

@@ -26,15 +26,9 @@ use shop::{Handler, Item, ShopClient, ShopResult, ShopServer, handler, item};
 use store::MemoryStore;
 use tonic::{Code, Response, Status};
 
-pub async fn eventually(what: &str, mut is_reached: impl FnMut() -> bool) {
-    let reached = async {
-        while !is_reached() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(25), reached)
-        .await
-        .unwrap_or_else(|_| panic!("timed out waiting until: {what}"));
+/// Waits for less than a transaction's default deadline, whose expiry could otherwise bring about the expected state.
+pub async fn before_deadline(what: &str, mut is_reached: impl FnMut() -> bool) {
+    synod_rigs::eventually_within(Duration::from_secs(25), what, async || is_reached()).await;
 }
 
 /// Attaches a store, and waits until the session has recorded the coordinator's addresses in it. That write runs in the background,
@@ -42,7 +36,7 @@ pub async fn eventually(what: &str, mut is_reached: impl FnMut() -> bool) {
 pub async fn attach_and_settle(participant: &Participant, store: RedbDatabase) -> Attached<RedbDatabase> {
     let ledger = store.ledger().unwrap();
     let db = participant.attach(store).await.unwrap();
-    eventually("the addresses are recorded", || {
+    before_deadline("the addresses are recorded", || {
         matches!(ledger.addresses().now_or_never(), Some(Ok(Some(_)))) && db.lock_counts() == (0, 0)
     })
     .await;
@@ -108,7 +102,7 @@ impl TestService {
 
     /// Waits until no branch is prepared.
     pub async fn idle(&self) {
-        eventually("nothing is prepared", || self.store.prepared().is_empty()).await;
+        before_deadline("nothing is prepared", || self.store.prepared().is_empty()).await;
     }
 
     pub async fn serve(&self, handler: Handler) -> Channel {

@@ -25,7 +25,7 @@ use tonic_prost::ProstCodec;
 
 use super::{Certificates, ROLES, authority, identity, tomorrow};
 use crate::messages::support::{
-    Receiver, RecordingSink, Sender, TOPIC, consumer, eventually, memory, numbers,
+    Receiver, RecordingSink, Sender, TOPIC, before_deadline, consumer, memory, numbers,
 };
 use crate::support::log_capture::LogCapture;
 
@@ -177,7 +177,7 @@ async fn author_is_the_operator_whose_role_is_checked_for_each_request() {
     );
 
     certificates.write_roles(&ROLES.replace("operator/*", "operator/eve"));
-    eventually("the open connection is denied", async || {
+    before_deadline("the open connection is denied", async || {
         let result = call(channel.clone(), "MessageAdmin/ListQueues").await;
         result.is_err_and(|status| status.code() == Code::PermissionDenied)
     })
@@ -195,7 +195,7 @@ async fn delivery_stalls_while_denied_and_continues_through_a_rotation() {
     let sink = InboxSink::with_tls(format!("https://{address}"), "billing", client.clone()).unwrap();
     let (orders, _relay) = Sender::start(consumer("billing", sink).max_attempts(1)).await;
     let stalls_with = async |reason| {
-        eventually(reason, async || {
+        before_deadline(reason, async || {
             orders.status().await.relay_error.contains(reason)
         })
         .await;
@@ -210,11 +210,11 @@ async fn delivery_stalls_while_denied_and_continues_through_a_rotation() {
     // Both sides move to the new CA while messages flow. The first connection ends when its certificate expires.
     let expires_at = SystemTime::now() + Duration::from_secs(4);
     certificates.write(SENDER, SENDER, old_ca, expires_at);
-    eventually("a reload", async || {
+    before_deadline("a reload", async || {
         client.certificate().expires_at() <= expires_at || SystemTime::now() > expires_at
     })
     .await;
-    eventually("a delivery", async || {
+    before_deadline("a delivery", async || {
         billing.effects("a") == "1" || SystemTime::now() > expires_at
     })
     .await;

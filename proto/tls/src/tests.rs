@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::time::{Duration, SystemTime};
 use synod_proto::auth::{self, Identity, Role};
 use synod_proto::net::Io;
+use synod_rigs::eventually;
 use synod_snapshots::transcript;
 use tempfile::{TempDir, tempdir};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -69,15 +70,6 @@ async fn connect(tls: &Tls, address: &str) -> io::Result<(Box<dyn Io>, String)> 
     }
 }
 
-async fn eventually(condition: impl Fn() -> bool) {
-    let wait = async {
-        while !condition() {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, wait).await.expect("the files are reloaded");
-}
-
 #[tokio::test]
 async fn each_handshake_failure_says_which_side_to_fix() {
     let transcript = transcript!();
@@ -131,7 +123,7 @@ async fn reload_keeps_open_connections_and_survives_invalid_files() {
     let renewed = issue(&ca, "new", SystemTime::now() + YEAR);
     let files = TlsFiles::in_dir(&dir);
     fs::write(&files.cert, &renewed.cert).unwrap();
-    eventually(|| {
+    eventually("the files are reloaded", async || {
         client
             .warnings()
             .concat()
@@ -140,7 +132,7 @@ async fn reload_keeps_open_connections_and_survives_invalid_files() {
     .await;
     assert_eq!(connect(&client, &address).await.unwrap().1, "old");
     fs::write(&files.key, &renewed.key).unwrap();
-    eventually(|| client.warnings().is_empty()).await;
+    eventually("the files are reloaded", async || client.warnings().is_empty()).await;
     assert_eq!(connect(&client, &address).await.unwrap().1, "new");
     open.write_u8(7).await.unwrap();
     assert_eq!(open.read_u8().await.unwrap(), 7);
@@ -159,7 +151,10 @@ async fn certificate_that_the_other_side_would_reject_does_not_replace_a_good_on
             serve(&tls).await;
         }
         replacement.write_to(dir.path(), &ca.files().cert).unwrap();
-        eventually(|| tls.warnings().concat().contains(expected)).await;
+        eventually("the files are reloaded", async || {
+            tls.warnings().concat().contains(expected)
+        })
+        .await;
         assert_eq!(auth::list(tls.certificate().identities()), "old");
     };
     tokio::join!(
@@ -311,15 +306,18 @@ async fn subject_is_revoked_only_by_a_valid_change_of_its_role() {
     let mut revoked = pin!(roles.clone().revoked(a.clone(), roles.subject(&a).unwrap()));
 
     fs::write(&file, "").unwrap();
-    eventually(|| roles.warnings().concat().contains("the file is empty")).await;
+    eventually("the files are reloaded", async || {
+        roles.warnings().concat().contains("the file is empty")
+    })
+    .await;
     fs::write(&file, "service = ['a']").unwrap();
-    eventually(|| roles.subject(&b).is_err()).await;
+    eventually("the files are reloaded", async || roles.subject(&b).is_err()).await;
     assert!(futures::FutureExt::now_or_never(&mut revoked).is_none());
     fs::write(&file, "read-only = ['a']").unwrap();
     timeout(PATIENCE, revoked).await.expect("the subject is revoked");
     assert_eq!(roles.subject(&a).unwrap().role(), Role::ReadOnly);
     fs::write(&file, "read-only = []").unwrap();
-    eventually(|| roles.subject(&a).is_err()).await;
+    eventually("the files are reloaded", async || roles.subject(&a).is_err()).await;
 }
 
 #[test]

@@ -7,12 +7,12 @@ use crate::results::Spread;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use synod_console::{HistoryLimits, HistoryStore};
-use synod_processes::console::ConsoleUrl;
-use synod_processes::metrics::get;
-use synod_processes::process::ChildProcess;
 use synod_proto::environment::WallClock;
 use synod_proto::history::{HistoryCoverage, HistoryPage, HistoryRecord, Label, TransactionReport};
 use synod_proto::ids::{Gtid, ResourceId};
+use synod_rigs::console::ConsoleUrl;
+use synod_rigs::metrics::get;
+use synod_rigs::process::ChildProcess;
 use tokio::process::Command;
 
 const ROUND_COUNT: usize = 5;

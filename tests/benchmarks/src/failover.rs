@@ -9,8 +9,8 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
-use synod_processes::process::ChildProcess;
+use synod_rigs::eventually;
+use synod_rigs::process::ChildProcess;
 use tokio::process::Command;
 use tokio::time::sleep;
 

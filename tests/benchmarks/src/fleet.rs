@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use synod_conformance::PrivateServer;
-use synod_processes::process::{ChildProcess, Signal};
+use synod_rigs::process::{ChildProcess, Signal};
 use synod_sdk_tests::application::{Application, Client, Job, check_effects, effects_table, publish_script};
 use synod_sdk_tests::sql::Sql;
 use tempfile::TempDir;

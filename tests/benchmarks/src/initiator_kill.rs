@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use synod::stores::postgres::PostgresDatabase;
 use synod::{Attached, Participant, TransactionOptions};
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
+use synod_rigs::eventually;
 use tokio::process::Command;
 
 /// Much longer than the measurement waits, so that the deadline cannot be what releases the rows.
@@ -125,7 +125,7 @@ mod tests {
     use crate::ComparisonSubcommand;
     use crate::cluster::System;
     use clap::Parser as _;
-    use synod_processes::process::binary;
+    use synod_rigs::process::binary;
 
     #[tokio::test]
     #[ignore = "needs PostgreSQL"]

@@ -366,7 +366,7 @@ mod tests {
     #[tokio::test]
     async fn synod_measurement_smoke_test() {
         let data = tempfile::tempdir().expect("a directory");
-        let synod = synod_processes::process::binary("synod");
+        let synod = synod_rigs::process::binary("synod");
         let paths = [("--synod", &*synod), ("--data", data.path())];
         let paths = paths.map(|(name, path)| [name.as_ref(), path.as_os_str()]);
         let arguments = ["compare".as_ref(), "run".as_ref()]

@@ -20,7 +20,7 @@ use std::time::Duration;
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::process::ChildProcess;
+use synod_rigs::process::ChildProcess;
 use tempfile::TempDir;
 
 const CONSUMER_ROUND_COUNT: usize = 5;

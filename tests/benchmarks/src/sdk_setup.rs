@@ -8,8 +8,8 @@ use std::path::Path;
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::cluster::REPLICAS;
-use synod_processes::process::ChildProcess;
+use synod_rigs::cluster::REPLICAS;
+use synod_rigs::process::ChildProcess;
 use tokio::process::Command;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

@@ -18,8 +18,8 @@ use std::path::Path;
 use std::time::Duration;
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::process::ChildProcess;
-use synod_processes::wait_for_listener;
+use synod_rigs::process::ChildProcess;
+use synod_rigs::wait_for_listener;
 use tempfile::TempDir;
 use tokio::process::Command;
 

@@ -20,9 +20,9 @@ use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod::stores::redb::RedbDatabase;
 use synod::{BoxError, BranchTransaction, Error, IncomingCall, Participant, Transaction};
-use synod_processes::bank::bank_server::BankServer;
-use synod_processes::bank::{MoveRequest, TransferRequest, TransferResponse};
-use synod_processes::bank_handler::{BankHandler, BankHost, record_in_redb, respond, wait_at};
+use synod_rigs::bank::bank_server::BankServer;
+use synod_rigs::bank::{MoveRequest, TransferRequest, TransferResponse};
+use synod_rigs::bank_handler::{BankHandler, BankHost, record_in_redb, respond, wait_at};
 use tokio::net::TcpListener;
 use tonic::Status;
 use tonic::transport::Server;
@@ -30,7 +30,7 @@ use tonic::transport::server::TcpIncoming;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), BoxError> {
-    synod_processes::log_to_stderr();
+    synod_rigs::log_to_stderr();
     let arguments: Vec<_> = std::env::args().skip(1).collect();
     let [mode, listen, database, coordinators] = &arguments[..] else {
         return Err("usage: bank_service grpc|http|steps LISTEN DATABASE COORDINATORS".into());

@@ -71,7 +71,7 @@ async fn idle() -> Result<(), BoxError> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), BoxError> {
-    synod_processes::log_to_stderr();
+    synod_rigs::log_to_stderr();
     let arguments: Vec<_> = std::env::args().skip(1).collect();
     let [database, mode, seconds] = &arguments[..] else {
         return Err("usage: locking_service DATABASE branch|inbox DEADLINE_SECONDS".into());

@@ -69,7 +69,7 @@ macro_rules! routes {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), BoxError> {
-    synod_processes::log_to_stderr();
+    synod_rigs::log_to_stderr();
     let arguments: Vec<_> = std::env::args().skip(1).collect();
     let [release, listen, url, coordinators] = &arguments[..] else {
         return Err("usage: upgrade_service current|next LISTEN DATABASE COORDINATORS".into());

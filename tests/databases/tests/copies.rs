@@ -10,7 +10,7 @@ use synod::stores::postgres::PostgresDatabase;
 use synod::stores::redb::RedbDatabase;
 use synod::{MessageId, Participant};
 use synod_conformance::PrivateServer;
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::{STEP_TIMEOUT, eventually};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

@@ -24,7 +24,7 @@ use synod::stores::postgres::{PostgresDatabase, PostgresOptions};
 use synod::testing::Coordinator;
 use synod::{Attached, Error, IncomingCall, Participant, TransactionHandle, TransactionOptions};
 use synod_conformance::PrivateServer;
-use synod_processes::STEP_TIMEOUT;
+use synod_rigs::STEP_TIMEOUT;
 use tokio::net::TcpListener;
 use tokio::sync::{Barrier, Notify};
 use tokio::task::JoinHandle;

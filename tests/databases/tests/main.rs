@@ -14,7 +14,6 @@ mod database_cli;
 mod differential;
 mod disconnects;
 mod lost_commits;
-mod markdown;
 mod message_cli;
 mod message_tables;
 mod messages;

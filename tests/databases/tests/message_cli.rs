@@ -13,8 +13,8 @@ use synod::stores::mysql::MySqlOptions;
 use synod::stores::postgres::PostgresOptions;
 use synod::{BoxError, UnixMillis};
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
-use synod_processes::process::{command, run};
+use synod_rigs::eventually;
+use synod_rigs::process::{command, run};
 use synod_snapshots::{assert_snapshot, transcript};
 
 const TOPIC: &str = "orders";
@@ -126,7 +126,7 @@ async fn check_outbox<S: InboxStore>(
                 queue["relay_error"]
             ])
         });
-        summaries.eq(expected.clone()).then_some(())
+        summaries.eq(expected.clone())
     })
     .await;
     let (status, _) = cli.run("outbox status", 0).await;
@@ -204,7 +204,7 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
     let (_, warning) = cli.change("inbox requeue --all --consumer ledger", 0).await;
     assert_eq!(warning, "");
     eventually("both are dead letters again", async || {
-        (dead_letters().await.len() == 2).then_some(())
+        dead_letters().await.len() == 2
     })
     .await;
 
@@ -215,7 +215,7 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
         "ann force-requeued message 7 from warehouse (dead for inbox `ledger`): checked"
     );
     eventually("the forced message is applied", async || {
-        (cli.rows("inbox list", "messages").await.len() == 1).then_some(())
+        cli.rows("inbox list", "messages").await.len() == 1
     })
     .await;
     assert_eq!(cli.change("inbox discard 7", 0).await.0, "discarded message 7\n");
@@ -224,7 +224,7 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
         intake.accept(vec![message(source, 1_000)]).await;
     }
     eventually("there are two more dead letters", async || {
-        (dead_letters().await.len() == 2).then_some(())
+        dead_letters().await.len() == 2
     })
     .await;
     cli.change("inbox discard --all", 2).await;

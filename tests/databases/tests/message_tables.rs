@@ -388,7 +388,7 @@ impl<S: BaseStore> Fixture<S> {
         let sending = async {
             // The connection receives further hints after its first.
             for _ in 0..3 {
-                let hint = synod_processes::eventually("a hint arrives", async || {
+                let hint = synod_rigs::eventually("a hint arrives", async || {
                     channel.send(std::slice::from_ref(&queue.topic)).await.unwrap();
                     hints.try_recv().ok()
                 });

@@ -10,7 +10,7 @@ use synod::stores::postgres::{PostgresDatabase, PostgresOptions};
 use synod::testing::Coordinator;
 use synod::{Attached, BoxError, Error, IncomingCall, Participant, Transaction, TransactionOutcome};
 use synod_conformance::PrivateServer;
-use synod_processes::{STARTUP_TIMEOUT, eventually};
+use synod_rigs::{STARTUP_TIMEOUT, eventually};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -286,9 +286,6 @@ async fn commit_continues_after_a_timeout() -> Result<(), BoxError> {
     };
     assert!(may_repeat_after_any_error(begin_sale().await?, Duration::ZERO).await);
     assert!(!may_repeat_after_abort(begin_sale().await?, Duration::ZERO).await);
-    eventually("both sales commit", async || {
-        (inventory.bolts().await == 8).then_some(())
-    })
-    .await;
+    eventually("both sales commit", async || inventory.bolts().await == 8).await;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use synod::resource::{FinishResult, PrepareResult, ResourceManager};
-use synod_processes::proxy::{Proxy, RequestFault};
+use synod_rigs::proxy::{Proxy, RequestFault};
 
 use crate::{branch, retry_until_ok};
 

@@ -17,9 +17,9 @@ use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
-use synod_processes::metrics::Scrape;
-use synod_processes::process::{ChildProcess, command, command_in_path};
+use synod_rigs::eventually;
+use synod_rigs::metrics::Scrape;
+use synod_rigs::process::{ChildProcess, command, command_in_path};
 use synod_sdk_tests::standby;
 use synod_sdk_tests::wire::Wire;
 use synod_snapshots::transcript;
@@ -199,10 +199,7 @@ async fn t36_alert_of_a_running_process_follows_the_setting_and_the_acceptance()
     let risk_count = || gauge(&registry, "synod_participant_risks").unwrap();
     let await_count = async |count| {
         skip_a_minute().await;
-        eventually("the next inspection", async || {
-            (risk_count() == count).then_some(())
-        })
-        .await;
+        eventually("the next inspection", async || risk_count() == count).await;
     };
     assert_eq!(risk_count(), 0);
 
@@ -237,7 +234,7 @@ async fn t36_backup_stream_and_logical_subscriber_are_no_standbys() {
     let _backup = ChildProcess::spawn("backup", backup);
     let streams = "SELECT application_name FROM pg_stat_replication WHERE write_lsn IS NOT NULL";
     eventually("both are streaming", async || {
-        (sql(&source, streams).await.len() == 2).then_some(())
+        sql(&source, streams).await.len() == 2
     })
     .await;
 

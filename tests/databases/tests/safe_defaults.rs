@@ -10,8 +10,8 @@ use synod::resource::{Connection, CoordinatorLink, ResourceManager};
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::eventually;
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::eventually;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::{CLUSTER_ID, branch};
@@ -174,10 +174,7 @@ async fn restore_recovers_a_commit_from_postgres_with_default_options() -> Resul
         let count = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM effects");
         count.fetch_one(database.pool()).await.unwrap()
     };
-    eventually("one database has committed", async || {
-        (count(&orders).await == 1).then_some(())
-    })
-    .await;
+    eventually("one database has committed", async || count(&orders).await == 1).await;
     initiator.shutdown().await;
     assert_eq!(count(&stock).await, 0);
 
@@ -186,7 +183,7 @@ async fn restore_recovers_a_commit_from_postgres_with_default_options() -> Resul
     }
     for id in REPLICAS {
         std::fs::remove_dir_all(cluster.data(id))?;
-        let restored = synod_processes::process::run(cluster.restore_command(id, &backup)).await;
+        let restored = synod_rigs::process::run(cluster.restore_command(id, &backup)).await;
         assert_eq!(restored.status.code(), Some(0), "{restored:?}");
         cluster.start_replica(id).await;
     }
@@ -195,11 +192,11 @@ async fn restore_recovers_a_commit_from_postgres_with_default_options() -> Resul
         let (code, _) = cluster
             .cli(&["restore", "release", "--author", "ada", "--reason", "checked"])
             .await;
-        (code == Some(0)).then_some(())
+        code == Some(0)
     })
     .await;
     eventually("the other database has committed", async || {
-        (count(&stock).await == 1).then_some(())
+        count(&stock).await == 1
     })
     .await;
     Ok(())

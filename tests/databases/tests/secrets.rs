@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::process::{ReservedPort, command, run};
+use synod_rigs::process::{ReservedPort, command, run};
 
 use crate::database_cli::sql;
 

@@ -9,15 +9,15 @@ use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection};
 use synod::stores::postgres::PostgresDatabase;
 use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
-use synod_processes::process::{self, ChildProcess, ReservedPort, command};
-use synod_sdk_tests::dev::DevCluster;
+use synod_rigs::dev::DevCluster;
+use synod_rigs::eventually;
+use synod_rigs::process::{self, ChildProcess, ReservedPort, command};
 use synod_sdk_tests::tutorial::{RunningShop, code, exchanges, files, guide, wait_for_rows};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
-use crate::markdown::{blocks, curl};
+use synod_rigs::markdown::{blocks, curl};
 
 #[tokio::test]
 #[ignore = "tutorial"]

@@ -8,7 +8,7 @@ use synod::resource::{ResourceManager as _, RetryAdvice};
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 use crate::database_cli::sql;
 use crate::{CLUSTER_ID, branch};

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Router, routing::put};
 use synod::stores::postgres::PostgresDatabase;
 use synod::{Attached, BoxError, IncomingCall, Participant};
-use synod_processes::Failpoint;
+use synod_rigs::Failpoint;
 
 #[derive(Clone)]
 struct Service {
@@ -25,7 +25,7 @@ struct ServiceError(BoxError);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), BoxError> {
-    synod_processes::log_to_stderr();
+    synod_rigs::log_to_stderr();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [listen, database, coordinator, proxy, failpoint @ ..] = &arguments[..] else {
         return Err("usage: http_service LISTEN DATABASE COORDINATOR PROXY [FAILPOINT]".into());

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use synod_processes::process::ReservedPort;
+use synod_rigs::process::ReservedPort;
 use tempfile::TempDir;
 
 /// The account of [`KafkaBroker::sasl_address`].

@@ -6,3 +6,5 @@ pub mod nginx_server;
 pub mod proof;
 #[cfg(feature = "rabbitmq")]
 pub mod rabbitmq_server;
+#[cfg(any(feature = "mixed-shop", feature = "opentelemetry"))]
+pub mod trace_receiver;

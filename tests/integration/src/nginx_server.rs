@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use synod_processes::process::{ChildProcess, command_in_path};
-use synod_processes::wait_for_listener;
+use synod_rigs::process::{ChildProcess, command_in_path};
+use synod_rigs::wait_for_listener;
 
 /// Starts nginx with these directives in its `http` block, and waits until it listens.
 pub async fn start(directory: &Path, http: &str, listen: &str) -> ChildProcess {

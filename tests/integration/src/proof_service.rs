@@ -7,7 +7,7 @@ use synod_integration::proof::service::Service;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> Result<(), BoxError> {
-    synod_processes::log_to_stderr();
+    synod_rigs::log_to_stderr();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let [role, database, announcements, broker @ ..] = &arguments[..] else {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lapin::{Connection, ConnectionProperties};
-use synod_processes::process::{self, ChildProcess, ReservedPort, command_in_path};
+use synod_rigs::process::{self, ChildProcess, ReservedPort, command_in_path};
 use tokio::time::{Instant, sleep, timeout};
 
 /// The server's `max_message_size`. The default exceeds the outbox's own limit.
@@ -106,7 +106,7 @@ impl RabbitMqServer {
             sleep(Duration::from_millis(200)).await;
         }
         // The TLS listener starts after the plain one.
-        synod_processes::wait_for_listener(&mut process, &self.amqps.address()).await;
+        synod_rigs::wait_for_listener(&mut process, &self.amqps.address()).await;
         self.process = Some(process);
     }
 

@@ -1,25 +1,15 @@
 //! The shop in Java, Go, TypeScript and Python passes the tests of the one in Rust.
 
-#[path = "../../databases/tests/shop/deployment.rs"]
-mod deployment;
-#[path = "../../databases/tests/shop/kills.rs"]
-mod kills;
-#[path = "../../databases/tests/markdown.rs"]
-mod markdown;
-#[path = "opentelemetry/receiver.rs"]
-mod receiver;
-#[path = "../../databases/tests/shop/transcript.rs"]
-mod transcript;
-
 use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;
 
-use deployment::ShopDeployment;
-use receiver::Receiver;
 use synod_conformance::PrivateServer;
-use synod_processes::process::{ChildProcess, binary, command};
-use synod_processes::{eventually, wait_for_listener};
+use synod_integration::trace_receiver::{self, Receiver};
+use synod_rigs::process::{ChildProcess, binary, command};
+use synod_rigs::shop::deployment::ShopDeployment;
+use synod_rigs::shop::{kills, transcript};
+use synod_rigs::{eventually, wait_for_listener};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shop_adds_up_after_every_process_is_killed() {
@@ -46,7 +36,7 @@ async fn launcher_matches_the_transcript_and_an_order_is_one_trace() {
     launcher.line("The shop is running.").await;
     transcript::follow(&mut launcher).await;
 
-    receiver::order(&host, 1, 201).await;
+    trace_receiver::order(&host, 1, 201).await;
     eventually("the spans of all services descend from one request", async || {
         let spans = receiver.0.lock().unwrap();
         let root_of = |mut index: usize| {

@@ -12,8 +12,8 @@ use synod::testing::Coordinator;
 use synod::{BoxError, Participant, Transaction, TransactionOptions};
 use synod_conformance::PrivateServer;
 use synod_integration::nginx_server;
-use synod_processes::process::{ChildProcess, ReservedPort, command};
-use synod_processes::{Failpoint, STEP_TIMEOUT, eventually};
+use synod_rigs::process::{ChildProcess, ReservedPort, command};
+use synod_rigs::{Failpoint, STEP_TIMEOUT, eventually};
 use synod_sdk_tests::sql::Sql;
 use synod_sdk_tests::tutorial::{shell, succeed};
 use tempfile::TempDir;
@@ -343,10 +343,7 @@ impl Fixture {
 
     /// Waits until nothing is prepared. Then deletes the committed writes, and returns the instance of each.
     async fn take_writes(&self) -> Vec<String> {
-        eventually("no branch is prepared", async || {
-            (self.prepared_count().await == 0).then_some(())
-        })
-        .await;
+        eventually("no branch is prepared", async || self.prepared_count().await == 0).await;
         let writes = sqlx::query_scalar("DELETE FROM writes RETURNING instance");
         writes.fetch_all(&self.database).await.unwrap()
     }

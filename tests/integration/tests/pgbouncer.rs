@@ -12,9 +12,9 @@ use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::stores::postgres::PostgresDatabase;
 use synod::{BoxError, TransactionOptions};
 use synod_conformance::PrivateServer;
-use synod_processes::cluster::Cluster;
-use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, ReservedPort, command, command_in_path, run};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::eventually;
+use synod_rigs::process::{ChildProcess, ReservedPort, command, command_in_path, run};
 use synod_sdk_tests::logins::ROLE;
 use synod_sdk_tests::{Adapter, Engine, World, faults, rules};
 use tokio::net::TcpStream;
@@ -110,7 +110,7 @@ async fn branches_commit_while_the_default_pool_is_exhausted() -> Result<(), Box
     }
     eventually("every branch has committed", async || {
         let sold = server.sql("SELECT count(*) FROM sales", Some("shop")).unwrap();
-        (sold.trim() == count.to_string()).then_some(())
+        sold.trim() == count.to_string()
     })
     .await;
     Ok(())

@@ -13,10 +13,10 @@ use axum::extract::{self, State};
 use axum::routing::post;
 use serde_json::{Value, json};
 use synod_conformance::PrivateServer;
-use synod_processes::certificates::{Certificates, tls_dir};
-use synod_processes::cluster::Cluster;
-use synod_processes::process::{ChildProcess, ReservedPort, command};
-use synod_processes::{eventually, wait_for_listener};
+use synod_rigs::certificates::{Certificates, tls_dir};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::process::{ChildProcess, ReservedPort, command};
+use synod_rigs::{eventually, wait_for_listener};
 use synod_sdk_tests::sql::Sql;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -200,7 +200,7 @@ impl Deployment {
                     "--author=ada",
                     "--reason=no failovers",
                 ]);
-            let accepted = synod_processes::process::run(accept).await;
+            let accepted = synod_rigs::process::run(accept).await;
             assert!(accepted.status.success(), "{accepted:?}");
         }
         primary.require_passwords().unwrap();

@@ -26,7 +26,7 @@ use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_integration::proof::{self, Broker};
 use synod_integration::rabbitmq_server::{MAX_MESSAGE_BYTES, RabbitMqServer};
-use synod_processes::eventually;
+use synod_rigs::eventually;
 use tokio::time::sleep;
 
 const TOPIC: &str = proof::TOPIC;
@@ -392,7 +392,7 @@ async fn each_queue_of_an_exchange_gets_its_copy() {
             .await;
     }
     eventually("each handler has run thrice", async || {
-        (handled.lock().unwrap().len() == 6).then_some(())
+        handled.lock().unwrap().len() == 6
     })
     .await;
 }
@@ -502,7 +502,7 @@ async fn source_that_cannot_renew_its_lease_returns_its_messages() {
     server.kill().unwrap();
     route.publish("order", with_id("order")).await;
     eventually("the source has unsubscribed", async || {
-        (route.state().await.consumer_count() == 0).then_some(())
+        route.state().await.consumer_count() == 0
     })
     .await;
     server.start().unwrap();
@@ -537,7 +537,7 @@ async fn h9_poison_message_is_parked_with_the_later_messages_of_its_key() {
     // Unacknowledged messages would return to the queue.
     drop(source);
     eventually("the source has left", async || {
-        (route.state().await.consumer_count() == 0).then_some(())
+        route.state().await.consumer_count() == 0
     })
     .await;
     assert_eq!(route.state().await.message_count(), 0);
@@ -580,7 +580,7 @@ async fn database_outage_causes_no_redelivery() {
         .await;
     route.publish("keyless", with_id("2")).await;
     eventually("the source has both", async || {
-        (route.state().await.message_count() == 0).then_some(())
+        route.state().await.message_count() == 0
     })
     .await;
     sleep(Duration::from_secs(3)).await;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use synod_conformance::PrivateServer;
-use synod_processes::process::{binary, command};
+use synod_rigs::process::{binary, command};
 use synod_sdk_tests::tutorial::{Tutorial, guide, shell, succeed};
 use synod_sdk_tests::{World, grpc, sdk_tests};
 use tokio::process::Command;

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use synod_conformance::PrivateServer;
-use synod_processes::cluster::Cluster;
-use synod_processes::process::{ChildProcess, ReservedPort, binary, command, command_in_path};
-use synod_processes::{eventually, wait_for_listener};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::process::{ChildProcess, ReservedPort, binary, command, command_in_path};
+use synod_rigs::{eventually, wait_for_listener};
 use synod_sdk_tests::sql::Sql;
 use synod_sdk_tests::tutorial::{Tutorial, code, guide, jdbc_url, shell, succeed};
 use synod_sdk_tests::{Adapter, Engine, Escape, World, grpc, sdk_tests};
@@ -188,7 +188,7 @@ async fn plain_jpa_service_joins_after_the_patch_in_the_readme() {
     }
     eventually("only the committed reservation exists", async || {
         let select = "SELECT item FROM reservation UNION ALL SELECT gid FROM pg_prepared_xacts";
-        (Sql::connect(&url).await.unwrap().run(select).await.unwrap() == ["nut"]).then_some(())
+        Sql::connect(&url).await.unwrap().run(select).await.unwrap() == ["nut"]
     })
     .await;
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use synod_conformance::PrivateServer;
-use synod_processes::process::{binary, command};
+use synod_rigs::process::{binary, command};
 use synod_sdk_tests::sdk_tests;
 use synod_sdk_tests::tutorial::{Tutorial, guide, shell, succeed};
 use tokio::process::Command;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use synod_processes::process::{binary, command, command_in_path};
+use synod_rigs::process::{binary, command, command_in_path};
 use synod_sdk_tests::tutorial::{Tutorial, files, guide, shell, succeed};
 use synod_sdk_tests::{Adapter, Engine, World, rules, sdk_tests};
 use tokio::process::Command;

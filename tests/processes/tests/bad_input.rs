@@ -1,10 +1,10 @@
 //! End-to-end tests of invalid input: each case produces a specific error and has no side effects.
 
-use synod_processes::bank::{MoveRequest, TransferRequest, Verdict};
-use synod_processes::cluster::Cluster;
-use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS};
-use synod_processes::process::{ChildProcess, ReservedPort, command};
-use synod_processes::{account, eventually};
+use synod_rigs::bank::{MoveRequest, TransferRequest, Verdict};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::fixture::{BankFixture, LONG_DEADLINE_MS};
+use synod_rigs::process::{ChildProcess, ReservedPort, command};
+use synod_rigs::{account, eventually};
 use synod_snapshots::transcript;
 use tonic::Code;
 
@@ -26,7 +26,7 @@ async fn j1_replicas_of_another_cluster_are_rejected() {
     let ours = "wrong cluster: the other replica belongs to `billing`, this one to `orders`; check the addresses in `peers`";
     eventually("both sides log the mismatch", async || {
         let is_logged = cluster.log_output(1).contains(ours) && cluster.log_output(2).contains(ours);
-        (is_logged && foreign_peer.log_output().contains("wrong cluster")).then_some(())
+        is_logged && foreign_peer.log_output().contains("wrong cluster")
     })
     .await;
     // The foreign replica has no peers and does not disturb the cluster.
@@ -58,7 +58,7 @@ async fn replicas_with_different_member_lists_form_no_cluster() {
     eventually("both sides log the mismatch", async || {
         let is_logged =
             cluster.log_output(1).contains(&message) && wrong.log_output().contains(&peer_message);
-        is_logged.then_some(())
+        is_logged
     })
     .await;
     assert_eq!(wrong.terminate().await, Some(0));

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde_json::{Value, json};
-use synod_processes::Failpoint;
-use synod_processes::bank::Verdict;
-use synod_processes::cluster::REPLICAS;
-use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS};
-use synod_processes::process::{command, run};
+use synod_rigs::Failpoint;
+use synod_rigs::bank::Verdict;
+use synod_rigs::cluster::REPLICAS;
+use synod_rigs::fixture::{BankFixture, LONG_DEADLINE_MS};
+use synod_rigs::process::{command, run};
 use synod_snapshots::{assert_snapshot, transcript, without_numbers};
 
 fn fields(value: &Value) -> String {
@@ -98,9 +98,9 @@ async fn status_and_txn_report_cluster_state() {
     transcript.add("an unreachable replica", fields(gone.unwrap()));
     let others: Vec<_> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     fixture.cluster.kill(others[0]).await;
-    synod_processes::eventually("a leader without a quorum steps down", async || {
+    synod_rigs::eventually("a leader without a quorum steps down", async || {
         let (code, status) = fixture.cluster.cli(&["status"]).await;
-        (code == Some(1) && reachable(&status) == 1).then_some(())
+        code == Some(1) && reachable(&status) == 1
     })
     .await;
     fixture.cluster.kill(others[1]).await;
@@ -314,7 +314,7 @@ async fn operator_forgets_lost_database() {
     let reply = transfer.await.unwrap().unwrap();
     assert_eq!(reply.verdict(), Verdict::Committed, "{}", reply.text);
     fixture.destination.kill().await;
-    let gone = synod_processes::eventually("one commit waits for one database", async || {
+    let gone = synod_rigs::eventually("one commit waits for one database", async || {
         let listed = fixture.cluster.cli(&["txn", "list", "--in-doubt"]).await.1;
         let branches = list(&listed["transactions"][0]["branches"]).clone();
         (branches.len() == 1).then(|| branches[0]["resource"].as_str().unwrap().to_owned())

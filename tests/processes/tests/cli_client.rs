@@ -2,9 +2,9 @@
 
 use std::process::Output;
 
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::eventually;
-use synod_processes::process::{command, run};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::eventually;
+use synod_rigs::process::{command, run};
 use synod_snapshots::{assert_snapshot, transcript, without_numbers};
 
 const AUDIT: [&str; 4] = ["--author", "ann", "--reason", "a test"];
@@ -76,7 +76,7 @@ async fn redirects_are_followed_without_the_advertised_address() {
             synod.args(lead(id)).env("SYNOD_ENDPOINTS", &only_leader);
             synod.env("SYNOD_TIMEOUT_MS", "1000");
             let stderr = run(synod).await.stderr;
-            String::from_utf8_lossy(&stderr).contains(reason).then_some(())
+            String::from_utf8_lossy(&stderr).contains(reason)
         })
         .await;
     }
@@ -142,7 +142,7 @@ async fn new_replica_logs_how_to_add_it() {
 
 #[tokio::test]
 async fn endless_value_is_rejected_at_its_limit() {
-    let mut set = synod_processes::process::command("synod");
+    let mut set = synod_rigs::process::command("synod");
     set.args(["value", "set", "limit", "-", "--endpoints", "127.0.0.1:9"]);
     let output = set
         .stdin(std::fs::File::open("/dev/zero").unwrap())

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use synod::stores::redb::RedbDatabase;
 use synod::{Attached, Error, Participant, RetryOptions, Transaction, TransactionOptions};
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::{STEP_TIMEOUT, eventually};
 use tokio::time::{sleep, timeout};
 
 /// I6: the sessions list the replicas in every order and renew at different times, so that some would try the
@@ -116,10 +116,7 @@ async fn new_work_is_rejected_while_the_coordinator_is_down() {
     for id in REPLICAS {
         cluster.start_replica(id).await;
     }
-    eventually("the service is ready", async || {
-        participant.is_ready().then_some(())
-    })
-    .await;
+    eventually("the service is ready", async || participant.is_ready()).await;
     let error = calling.commit().await.expect_err("its call was never made");
     assert!(synod::is_retryable(&error), "{error}");
     let txn = participant.begin();

@@ -7,11 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use synod_processes::bank::{TransferRequest, TransferResponse, Verdict};
-use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, SHORT_DEADLINE_MS};
-use synod_processes::{Failpoint, account, eventually};
 use synod_proto::ids::Gtid;
 use synod_proto::session::TransactionStatus;
+use synod_rigs::bank::{TransferRequest, TransferResponse, Verdict};
+use synod_rigs::fixture::{BankFixture, LONG_DEADLINE_MS, SHORT_DEADLINE_MS};
+use synod_rigs::{Failpoint, account, eventually};
 
 const FAILPOINTS: [Failpoint; 7] = [
     Failpoint::BeforePrepare,

@@ -4,12 +4,12 @@ use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use synod::grpc::LeaderClient;
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::process::{Signal, send_signal};
-use synod_processes::proxy::Proxy;
-use synod_processes::{STEP_TIMEOUT, assert_fastest_run_within, eventually};
 use synod_proto::v1;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::process::{Signal, send_signal};
+use synod_rigs::proxy::Proxy;
+use synod_rigs::{STEP_TIMEOUT, assert_fastest_run_within, eventually};
 
 #[tokio::test]
 async fn l12_killed_leader_is_replaced_before_the_election_timeout() {
@@ -49,7 +49,7 @@ async fn l12_leader_keeps_its_office_when_proxies_reset_its_connections() {
         proxies.iter().for_each(Proxy::cut);
         // Both ends of the three connections check the other's address, and one dials again.
         eventually("the replicas connect again", async || {
-            (connection_count() >= before + 9).then_some(())
+            connection_count() >= before + 9
         })
         .await;
         cluster.wait_until_connected().await;

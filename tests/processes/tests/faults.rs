@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use synod_processes::bank::Verdict;
-use synod_processes::cluster::Cluster;
-use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, LogDirectory, SHORT_DEADLINE_MS};
-use synod_processes::load::{TransferLoad, TransferResponses, account_of};
-use synod_processes::process::Signal;
-use synod_processes::{Failpoint, account, assert_fastest_run_within, eventually};
+use synod_rigs::bank::Verdict;
+use synod_rigs::cluster::Cluster;
+use synod_rigs::fixture::{BankFixture, LONG_DEADLINE_MS, LogDirectory, SHORT_DEADLINE_MS};
+use synod_rigs::load::{TransferLoad, TransferResponses, account_of};
+use synod_rigs::process::Signal;
+use synod_rigs::{Failpoint, account, assert_fastest_run_within, eventually};
 use tokio::time::{Instant, sleep_until};
 
 const CALLER_COUNT: usize = 8;

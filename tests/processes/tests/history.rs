@@ -6,10 +6,10 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use synod::stores::redb::RedbDatabase;
 use synod::{Attached, BoxError, Error, Participant, RetryOptions, TransactionHandle};
-use synod_processes::cluster::Cluster;
-use synod_processes::console::ConsoleProcess;
-use synod_processes::process::{Signal, run};
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::console::ConsoleProcess;
+use synod_rigs::process::{Signal, run};
+use synod_rigs::{STEP_TIMEOUT, eventually};
 
 /// Long enough to make a transaction slow.
 const DELAY: Duration = Duration::from_millis(1_050);

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use synod_processes::bank::Verdict;
-use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS};
-use synod_processes::process::{command, run};
-use synod_processes::{Failpoint, account};
 use synod_proto::ids::Gtid;
 use synod_proto::session::{AbortCause, AbortKind, TransactionStatus};
+use synod_rigs::bank::Verdict;
+use synod_rigs::fixture::{BankFixture, LONG_DEADLINE_MS};
+use synod_rigs::process::{command, run};
+use synod_rigs::{Failpoint, account};
 
 /// Much longer than a round trip, and much shorter than the time a session needs to detect an unresponsive
 /// leader.

@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use synod_processes::ledger::{BankLedger, check};
-use synod_processes::{ACCOUNT_COUNT, OPENING_BALANCE, account};
+use synod_rigs::ledger::{BankLedger, check};
+use synod_rigs::{ACCOUNT_COUNT, OPENING_BALANCE, account};
 
 fn ledger(account: &str, transfer: &str, amount: i64) -> BankLedger {
     let mut ledger = BankLedger::default();
     for index in 0..ACCOUNT_COUNT {
         ledger
             .accounts
-            .insert(synod_processes::account(index), OPENING_BALANCE);
+            .insert(synod_rigs::account(index), OPENING_BALANCE);
     }
     let balance = ledger.accounts.get_mut(account).unwrap();
     *balance = balance.checked_add_signed(amount).expect("small");

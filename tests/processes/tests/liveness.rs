@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use synod::stores::redb::RedbDatabase;
 use synod::{Attached, Committed, Error, Participant};
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, command};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::eventually;
+use synod_rigs::process::{ChildProcess, command};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 

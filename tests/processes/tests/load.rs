@@ -6,10 +6,10 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
-use synod_processes::bank::Verdict;
-use synod_processes::cluster::REPLICAS;
-use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, SHORT_DEADLINE_MS};
-use synod_processes::load::{TransferLoad, TransferResponses, account_of, assert_none_lost};
+use synod_rigs::bank::Verdict;
+use synod_rigs::cluster::REPLICAS;
+use synod_rigs::fixture::{BankFixture, LONG_DEADLINE_MS, SHORT_DEADLINE_MS};
+use synod_rigs::load::{TransferLoad, TransferResponses, account_of, assert_none_lost};
 use tokio::time::sleep;
 
 const CALLER_COUNT: usize = 16;

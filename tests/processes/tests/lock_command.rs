@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, Signal, binary, command, run, send_signal};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::eventually;
+use synod_rigs::process::{ChildProcess, Signal, binary, command, run, send_signal};
 use tempfile::TempDir;
 use tokio::process::Command;
 
@@ -72,7 +72,7 @@ impl LockFixture {
     async fn wait_for_a_waiter(&self) {
         eventually("the candidate is queued", async || {
             let lock = self.cluster.cli(&["lock", "get", "job"]).await.1;
-            (lock["waiting_count"].as_u64() > Some(0)).then_some(())
+            lock["waiting_count"].as_u64() > Some(0)
         })
         .await;
     }
@@ -84,7 +84,7 @@ fn is_running(id: u32) -> bool {
 }
 
 async fn wait_for_exit(id: u32) {
-    eventually("the daemon exits", async || (!is_running(id)).then_some(())).await;
+    eventually("the daemon exits", async || !is_running(id)).await;
 }
 
 #[tokio::test]
@@ -175,7 +175,7 @@ async fn candidates_keep_waiting_through_an_outage() {
     let late = fixture.elect(&binary("synod"));
     // Both write to one log.
     eventually("both candidates report the outage", async || {
-        (early.log_output().matches("synod: ").count() >= 2).then_some(())
+        early.log_output().matches("synod: ").count() >= 2
     })
     .await;
     for id in REPLICAS {
@@ -200,7 +200,7 @@ async fn candidate_that_does_not_wait_exits_if_another_is_elected() {
         json!({ "locks": [] })
     );
     eventually("both leases end", async || {
-        (fixture.cluster.cli(&["lease", "list"]).await.1 == json!({ "leases": [] })).then_some(())
+        fixture.cluster.cli(&["lease", "list"]).await.1 == json!({ "leases": [] })
     })
     .await;
 }

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use synod::locks::{FenceError, FencingToken, LeaseOptions, LockAcquisition, LockError, Version};
 use synod::stores::redb::RedbDatabase;
 use synod::{AbortKind, Error, Transaction};
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, Signal, command, run};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::eventually;
+use synod_rigs::process::{ChildProcess, Signal, command, run};
 
 /// Long enough for a lease to outlast an election on a busy machine.
 const TTL: Duration = Duration::from_secs(5);
@@ -56,7 +56,7 @@ async fn release_wakes_one_of_a_thousand_waiters() {
     eventually("all clients are queued", async || {
         assert!(futures::poll!(line.next()).is_pending(), "the lock is held");
         let locks = cluster.cli(&["lock", "get", "line"]).await.1;
-        (locks["waiting_count"] == json!(COUNT)).then_some(())
+        locks["waiting_count"] == json!(COUNT)
     })
     .await;
     let mut held = first;
@@ -201,7 +201,7 @@ async fn command_is_terminated_when_lock_is_lost() {
     eventually("the second process is queued", async || {
         let lock = cluster.cli(&["lock", "get", "job"]).await.1;
         assert_eq!(lock["holders"][0]["token"], json!(first_token));
-        (lock["waiting_count"] == json!(1)).then_some(())
+        lock["waiting_count"] == json!(1)
     })
     .await;
     assert_eq!(

@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use synod_processes::bank::{TransferResponse, Verdict};
-use synod_processes::cluster::REPLICAS;
-use synod_processes::fixture::BankFixture;
-use synod_processes::process::{Signal, run};
-use synod_processes::{Failpoint, account, eventually};
 use synod_proto::ids::Gtid;
 use synod_proto::limits::MAX_DEADLINE_MS;
+use synod_rigs::bank::{TransferResponse, Verdict};
+use synod_rigs::cluster::REPLICAS;
+use synod_rigs::fixture::BankFixture;
+use synod_rigs::process::{Signal, run};
+use synod_rigs::{Failpoint, account, eventually};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tonic::Status;
@@ -32,7 +32,7 @@ async fn prepare(fixture: &mut BankFixture) -> (Gtid, PendingTransfer) {
 async fn wait_for_inquiry(fixture: &BankFixture, gtid: Gtid) {
     eventually("a branch has inquired", async || {
         let (_, listed) = fixture.cluster.cli(&["txn", "list", "--in-doubt"]).await;
-        listed.to_string().contains(&gtid.to_string()).then_some(())
+        listed.to_string().contains(&gtid.to_string())
     })
     .await;
 }

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::process::{ChildProcess, ReservedPort, Signal, command, run};
-use synod_processes::{assert_fastest_run_within, eventually};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::process::{ChildProcess, ReservedPort, Signal, command, run};
+use synod_rigs::{assert_fastest_run_within, eventually};
 use tokio::time::sleep;
 
 /// Time for which the clones keep running once they are waiting for admission.
@@ -40,7 +40,7 @@ async fn l10_cloned_replicas_do_not_disturb_originals() {
     eventually("the clones are waiting", async || {
         let waits =
             |copy: &(ChildProcess, _)| copy.0.log_output().contains("still connected to another process");
-        copies.iter().all(waits).then_some(())
+        copies.iter().all(waits)
     })
     .await;
     sleep(CLONE_RUN_TIME).await;
@@ -96,9 +96,7 @@ async fn readmit(cluster: &Cluster, id: u32) {
     eventually("status suggests the command", async || {
         let mut status = command("synod");
         status.args(["status", "--endpoints", &cluster.addresses()]);
-        String::from_utf8_lossy(&run(status).await.stdout)
-            .contains(&suggestion)
-            .then_some(())
+        String::from_utf8_lossy(&run(status).await.stdout).contains(&suggestion)
     })
     .await;
     // The leader may learn of the rejection slightly later than the replica itself.
@@ -112,7 +110,7 @@ async fn readmit(cluster: &Cluster, id: u32) {
             "--reason",
             "a new disk",
         ];
-        (cluster.cli(&arguments).await.0 == Some(0)).then_some(())
+        cluster.cli(&arguments).await.0 == Some(0)
     })
     .await;
     eventually("the replica is admitted again", async || {
@@ -303,7 +301,7 @@ async fn migrate_cluster() -> Duration {
         // The command is rejected while the killed replica is unavailable, and is safe to retry.
         eventually("the replacement succeeds", async || {
             let (code, _) = cluster.cli(&arguments).await;
-            (code == Some(0)).then_some(())
+            code == Some(0)
         })
         .await;
         cluster.leave(old).await;

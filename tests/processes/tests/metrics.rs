@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use futures::{StreamExt as _, stream};
-use synod_processes::certificates::{Certificates, OPERATOR};
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, LogDirectory};
-use synod_processes::metrics::{Scrape, get};
-use synod_processes::process::{ChildProcess, run};
-use synod_processes::{Failpoint, certificates, eventually};
 use synod_proto::ids::{Gtid, UnixMillis};
 use synod_proto::session::{SessionRequest, TransactionStatus};
 use synod_proto::v1;
+use synod_rigs::certificates::{Certificates, OPERATOR};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::fixture::{BankFixture, LONG_DEADLINE_MS, LogDirectory};
+use synod_rigs::metrics::{Scrape, get};
+use synod_rigs::process::{ChildProcess, run};
+use synod_rigs::{Failpoint, certificates, eventually};
 
 const COMMITTED: &str = r#"synod_outcomes_total{result="committed",cause="none"}"#;
 const ABORTED: &str = r#"synod_outcomes_total{result="aborted",cause="operator"}"#;

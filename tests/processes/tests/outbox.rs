@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use synod::outbox::MessageState;
-use synod_processes::message_service::{
+use synod_proto::v1::ListQueuesRequest;
+use synod_rigs::message_service::{
     CRASH_TEXT, MessageService, RECEIVED, RECEIVER, SENT, journal_key, start_message_services,
 };
-use synod_processes::messaging::SendRequest;
-use synod_processes::{Failpoint, eventually};
-use synod_proto::v1::ListQueuesRequest;
+use synod_rigs::messaging::SendRequest;
+use synod_rigs::{Failpoint, eventually};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -191,7 +191,7 @@ async fn write(
     acknowledged
 }
 
-type SenderClient = synod_processes::messaging::messaging_client::MessagingClient<tonic::transport::Channel>;
+type SenderClient = synod_rigs::messaging::messaging_client::MessagingClient<tonic::transport::Channel>;
 
 /// H4, H5, H7, H10: 32 writers send messages with ten keys through two processes, each with two relays, to
 /// one consumer. One process is killed repeatedly. Every committed message is applied exactly once, in
@@ -214,7 +214,7 @@ async fn exactly_once_with_many_writers_and_repeated_relay_kills() {
             let is_sent =
                 |sender: usize| counts[sender].sent.load(Ordering::SeqCst) >= sent[sender] + SENT_BETWEEN;
             let is_delivered = delivered(killed, &counts[0]).await >= before + SENT_BETWEEN as u64;
-            (is_sent(0) && is_sent(1) && is_delivered).then_some(())
+            is_sent(0) && is_sent(1) && is_delivered
         })
         .await;
         killed.kill().await;

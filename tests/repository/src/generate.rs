@@ -29,7 +29,7 @@ const PACKAGES: [(&str, &[&str]); 3] = [
             "proto/journal.proto",
         ],
     ),
-    ("tests/processes", &["proto/bank.proto", "proto/messaging.proto"]),
+    ("tests/rigs", &["proto/bank.proto", "proto/messaging.proto"]),
 ];
 
 fn main() -> ExitCode {

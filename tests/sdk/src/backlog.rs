@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use synod_processes::{STEP_TIMEOUT, eventually_within};
+use synod_rigs::{STEP_TIMEOUT, eventually_within};
 use tokio::time::sleep;
 
 use crate::World;

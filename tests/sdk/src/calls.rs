@@ -3,7 +3,7 @@
 use futures::future::join_all;
 use serde_json::{Value, json};
 use synod::Transaction;
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 use crate::World;
 use crate::rules::{count, independent, insert};
@@ -241,7 +241,7 @@ pub(crate) async fn check_hooks(world: &World) {
         .await;
     let counts = || [&never, &once, &branchless].map(|event| world.peer.count_notes(event));
     eventually("the hooks have run", async || {
-        (counts()[1] >= 4 && counts()[2] >= 1).then_some(())
+        counts()[1] >= 4 && counts()[2] >= 1
     })
     .await;
     assert_eq!(row_count(world, &branchless).await, 1);

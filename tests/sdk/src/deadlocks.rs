@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures::future::{join, join_all};
 use serde_json::{Value, json};
 use synod::Transaction;
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 use crate::rules::{count, independent, insert};
 use crate::safety::{new_id, row_count, with};

@@ -2,7 +2,7 @@
 //! that must stay inside the service.
 
 use serde_json::{Value, json};
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 use crate::rules::{insert, return_to_first_agent};
 use crate::safety::{fail, new_id, row_count, run, with};

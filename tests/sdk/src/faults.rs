@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use synod_processes::process::{Signal, send_signal};
-use synod_processes::{assert_fastest_run_within, eventually};
+use synod_rigs::process::{Signal, send_signal};
+use synod_rigs::{assert_fastest_run_within, eventually};
 use tokio::time::sleep;
 
 use crate::rules::{count, independent, insert, return_to_first_agent};
@@ -121,7 +121,7 @@ impl World {
         self.post(1, "reset", &json!({})).await;
         let ops = json!({ "ops": [count(0), self.call([json!({ "sql": "SELECT 1", "database": "b" })])] });
         eventually("a commit", async || {
-            (self.initiate(0, &ops).await["outcome"] == "committed").then_some(())
+            self.initiate(0, &ops).await["outcome"] == "committed"
         })
         .await;
     }
@@ -160,7 +160,7 @@ impl World {
             .map(|table| format!("SELECT id FROM {table}"))
             .join(" UNION ALL ");
         eventually("every message and step has ended", async || {
-            self.query("a", &pending).await.is_empty().then_some(())
+            self.query("a", &pending).await.is_empty()
         })
         .await;
         let applied = self
@@ -290,7 +290,7 @@ pub async fn check_at_random(world: &mut World, fault_count: u32) {
     }
     // On a busy machine, the faults may have left no time for one.
     eventually("a transfer commits", async || {
-        has_committed.load(Ordering::Relaxed).then_some(())
+        has_committed.load(Ordering::Relaxed)
     })
     .await;
     is_done.store(true, Ordering::Relaxed);

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 use synod::IncomingCall;
-use synod_processes::bank::bank_client::BankClient;
-use synod_processes::bank::bank_server::{Bank, BankServer};
-use synod_processes::bank::{
+use synod_rigs::bank::bank_client::BankClient;
+use synod_rigs::bank::bank_server::{Bank, BankServer};
+use synod_rigs::bank::{
     InspectRequest, InspectResponse, MoveRequest, MoveResponse, TransferRequest, TransferResponse,
 };
 use tonic::transport::server::TcpIncoming;

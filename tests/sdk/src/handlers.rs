@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 use crate::World;
 use crate::rules::insert;
@@ -80,7 +80,7 @@ impl<'a> Published<'a> {
     pub(crate) async fn until_applied(&self) {
         eventually("the message is applied", async || {
             self.skip_backoff().await;
-            self.progress().await.is_none().then_some(())
+            self.progress().await.is_none()
         })
         .await;
     }
@@ -139,7 +139,7 @@ pub(crate) async fn check_hung_handlers(world: &World) {
     eventually("each message has hung a handler", async || {
         assert_no_repetition();
         let has_hung = |message: &Published<'_>| world.peer.count_notes(&message.key) > 0;
-        messages.iter().all(has_hung).then_some(())
+        messages.iter().all(has_hung)
     })
     .await;
 
@@ -157,7 +157,7 @@ pub(crate) async fn check_hung_handlers(world: &World) {
         assert_no_repetition();
         first.skip_backoff().await;
         let reason = first.progress().await.unwrap().reason;
-        (reason.contains("still running in this process") && reason.contains("a timeout")).then_some(())
+        reason.contains("still running in this process") && reason.contains("a timeout")
     })
     .await;
     let dead = eventually("the message becomes a dead letter", async || {

@@ -5,7 +5,6 @@ pub mod application;
 pub mod backlog;
 mod calls;
 pub mod deadlocks;
-pub mod dev;
 mod escapes;
 pub mod faults;
 pub mod grpc;

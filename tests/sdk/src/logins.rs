@@ -1,7 +1,7 @@
 //! The documented least-privilege setup, with which all agents and adapters run.
 
 use synod_conformance::PrivateServer;
-use synod_processes::process::{command, run};
+use synod_rigs::process::{command, run};
 
 use crate::Engine;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use synod_processes::{STEP_TIMEOUT, eventually, eventually_within};
+use synod_rigs::{STEP_TIMEOUT, eventually, eventually_within};
 use tokio::time::sleep;
 
 use crate::World;
@@ -25,7 +25,7 @@ pub async fn check_batches(world: &World) {
     eventually_within(4 * STEP_TIMEOUT, "a handler gets a batch", async || {
         world.expect("committed", json!([copies])).await;
         wait_until_applied(world).await;
-        take_batches().iter().any(|batch| batch.len() > 1).then_some(())
+        take_batches().iter().any(|batch| batch.len() > 1)
     })
     .await;
 
@@ -95,7 +95,7 @@ async fn wait_until_applied(world: &World) {
     let pending = format!("SELECT id FROM {}", world.system_table("synod_outbox"));
     // The ledger's primary key rejects a message that is applied again, which would then stay here.
     eventually("every message is applied", async || {
-        world.query("a", &pending).await.is_empty().then_some(())
+        world.query("a", &pending).await.is_empty()
     })
     .await;
 }

@@ -2,7 +2,7 @@
 //! and when its agent shuts down.
 
 use serde_json::{Value, json};
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 use crate::rules::{insert, return_to_first_agent};
 use crate::safety::{error_reply, new_id, refused_call, row_count, run};

@@ -2,8 +2,8 @@
 
 use serde_json::json;
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, command};
+use synod_rigs::eventually;
+use synod_rigs::process::{ChildProcess, command};
 
 use crate::sql::Sql;
 use crate::worker::{Worker, check_concurrency};
@@ -48,7 +48,7 @@ pub async fn check(topic: &str, consumer: &[(&str, &str)], source: &[(&str, &str
     let mut sql = Sql::connect(&receiver_url).await.unwrap();
     eventually("no message is parked", async || {
         let parked = sql.run("SELECT id FROM synod.synod_outbox").await.unwrap();
-        parked.is_empty().then_some(())
+        parked.is_empty()
     })
     .await;
 }

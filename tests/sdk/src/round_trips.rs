@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
-use synod_processes::eventually;
-use synod_processes::proxy::RequestFault;
+use synod_rigs::eventually;
+use synod_rigs::proxy::RequestFault;
 
 use crate::rules::{count, insert, return_to_first_agent};
 use crate::safety::new_id;

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use futures::future::{LocalBoxFuture, join, join_all};
 use serde_json::{Value, json};
-use synod_processes::eventually;
-use synod_processes::process::Signal;
+use synod_rigs::eventually;
+use synod_rigs::process::Signal;
 
 use crate::sql::Sql;
 use crate::tap::Point;
@@ -193,7 +193,7 @@ pub async fn check_rule(world: &World, rule: u32) {
                 for _ in 0..4 {
                     world.expect("aborted", json!([count(1), fail])).await;
                 }
-                (world.proxy.connection_count() == before).then_some(())
+                world.proxy.connection_count() == before
             })
             .await;
         }
@@ -255,7 +255,7 @@ async fn handlers_have_their_own_timeouts(world: &World) {
     let cancel = json!({ "id": id, "phase": "cancel", "input": 1, "ops": [], "output": 1 });
     assert_eq!(world.post(0, "barrier", &cancel).await["outcome"], "committed");
     eventually("the agent has received each handler's timeout", async || {
-        (world.taps[0].handler_timeouts() == [1_000, 21_000, 22_000, 23_000].into()).then_some(())
+        world.taps[0].handler_timeouts() == [1_000, 21_000, 22_000, 23_000].into()
     })
     .await;
 }
@@ -436,14 +436,14 @@ async fn messages_steps_and_locks_work(world: &World) {
         )
         .await;
     eventually("the messages are applied", async || {
-        (world.ledgers("message").await[0] == ["message-1", "message-2"]).then_some(())
+        world.ledgers("message").await[0] == ["message-1", "message-2"]
     })
     .await;
     eventually("the steps end", async || {
         let notes = world.peer.notes();
         let has = |event: &str| notes.iter().any(|note| note.starts_with(event));
         assert!(!has("confirm no") && !has("cancel yes"), "{notes:?}");
-        (has("confirm yes") && has("cancel no")).then_some(())
+        has("confirm yes") && has("cancel no")
     })
     .await;
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use serde_json::{Value, json};
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 use crate::World;
 use crate::rules::{insert, return_to_first_agent};

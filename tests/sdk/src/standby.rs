@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 use crate::sql::Sql;
 

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::Value;
-use synod_processes::process::ChildProcess;
+use synod_rigs::process::ChildProcess;
 
 use crate::{Adapter, Engine};
 

@@ -1,7 +1,7 @@
 //! Handlers that are the initiators of transactions: each message takes effect exactly once in all services.
 
 use serde_json::{Value, json};
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::{STEP_TIMEOUT, eventually};
 
 use crate::World;
 use crate::faults::Party;
@@ -66,7 +66,7 @@ async fn plain_handler_is_told_the_option(world: &World) {
     let message = Published::new(world, "events", &id, ops).await;
     eventually("the error names the option", async || {
         let reason = message.after_attempts(1).await.reason;
-        reason.to_lowercase().contains("transactional").then_some(())
+        reason.to_lowercase().contains("transactional")
     })
     .await;
     message.discard().await;
@@ -80,10 +80,7 @@ async fn handler_does_what_an_initiator_can(world: &World) {
     ops.as_array_mut().unwrap().push(hook);
     Published::new(world, TOPIC, &id, ops).await;
     verify_applied_once(world, &id).await;
-    eventually("the hook runs", async || {
-        (world.peer.count_notes(&id) == 1).then_some(())
-    })
-    .await;
+    eventually("the hook runs", async || world.peer.count_notes(&id) == 1).await;
 }
 
 async fn failed_callee_undoes_everything(world: &World) {
@@ -94,7 +91,7 @@ async fn failed_callee_undoes_everything(world: &World) {
         .await;
     let message = Published::new(world, TOPIC, &id, every_operation(world, &id)).await;
     eventually("the step is cancelled", async || {
-        (world.peer.count_notes(&format!("cancel {id}")) > 0).then_some(())
+        world.peer.count_notes(&format!("cancel {id}")) > 0
     })
     .await;
     eventually("the failure counts", async || {
@@ -144,7 +141,7 @@ async fn verify_applied_once(world: &World, id: &str) {
         .map(|table| format!("SELECT id FROM {table}"))
         .join(" UNION ALL ");
     eventually("every message and step has ended", async || {
-        world.query("a", &pending).await.is_empty().then_some(())
+        world.query("a", &pending).await.is_empty()
     })
     .await;
     let [a, b] = world.ledgers(id).await;

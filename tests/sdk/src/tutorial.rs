@@ -5,13 +5,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use synod::Participant;
-use synod_processes::process::{ChildProcess, ReservedPort, Signal, binary, command, command_in_path, run};
-use synod_processes::{eventually, wait_for_listener};
+use synod_rigs::process::{ChildProcess, ReservedPort, Signal, binary, command, command_in_path, run};
+use synod_rigs::{eventually, wait_for_listener};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
-use crate::dev::{DevCluster, with_database};
 use crate::sql::Sql;
+use synod_rigs::dev::{DevCluster, with_database};
 
 /// Returns what the reader of a language sees, in the order of the site's contents: that language's own pages, and the pages
 /// with tabs, without the tabs of the other languages.
@@ -283,7 +283,7 @@ pub async fn wait_for_rows(database_url: &str, line: &str, expected: &str) {
         false => database_url.to_owned(),
     };
     eventually(&format!("`{select}` returns `{expected}`"), async || {
-        (query(database_url, select).await == expected).then_some(())
+        query(database_url, select).await == expected
     })
     .await;
 }
@@ -318,7 +318,7 @@ impl RunningShop<'_> {
         eventually("the rejected order is found by its label", async || {
             curl(last_request("A2").0).await;
             let listed = self.cli("txn list --label order=A2").await;
-            listed.contains("aborted").then_some(())
+            listed.contains("aborted")
         })
         .await;
 
@@ -329,7 +329,7 @@ impl RunningShop<'_> {
         let stop = async {
             eventually("the request waits for the lock", async || {
                 let locks = self.cli("lock list --json").await.replace(' ', "");
-                locks.contains(r#""waiting_count":1"#).then_some(())
+                locks.contains(r#""waiting_count":1"#)
             })
             .await;
             self.service.signal(Signal::TERM);
@@ -340,10 +340,7 @@ impl RunningShop<'_> {
         let (bill, expected) = last_request("/invoices");
         let (printed, ()) = tokio::join!(curl(bill), stop);
         assert_eq!(printed, expected, "{}", self.service.log_output());
-        eventually("the service exits", async || {
-            self.service.has_exited().then_some(())
-        })
-        .await;
+        eventually("the service exits", async || self.service.has_exited()).await;
     }
 
     async fn cli(&self, arguments: &str) -> String {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use synod_conformance::PrivateServer;
-use synod_processes::cluster::Cluster;
-use synod_processes::process::{ChildProcess, ReservedPort, command};
-use synod_processes::proxy::Proxy;
-use synod_processes::{eventually, wait_for_listener};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::process::{ChildProcess, ReservedPort, command};
+use synod_rigs::proxy::Proxy;
+use synod_rigs::{eventually, wait_for_listener};
 use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::task::JoinHandle;
@@ -287,7 +287,7 @@ impl World {
     async fn wait_for_app(&mut self, index: usize) {
         wait_for_listener(self.apps[index].as_mut().unwrap(), &self.ports[index].address()).await;
         eventually("the adapter commits", async || {
-            (self.initiate(index, &json!({ "ops": [] })).await["outcome"] == "committed").then_some(())
+            self.initiate(index, &json!({ "ops": [] })).await["outcome"] == "committed"
         })
         .await;
     }
@@ -357,7 +357,7 @@ impl World {
             _ => "XA RECOVER",
         };
         eventually("no branch is in doubt", async || {
-            self.query("a", list).await.is_empty().then_some(())
+            self.query("a", list).await.is_empty()
         })
         .await;
     }

@@ -4,9 +4,9 @@ use std::cell::{Cell, RefCell};
 
 use futures::future::join_all;
 use serde_json::{Value, json};
-use synod_processes::cluster::Cluster;
-use synod_processes::eventually;
-use synod_processes::metrics::Scrape;
+use synod_rigs::cluster::Cluster;
+use synod_rigs::eventually;
+use synod_rigs::metrics::Scrape;
 use synod_sdk_tests::deadlocks::LONG_LOCK_TIMEOUT;
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::{Engine, World};
@@ -63,7 +63,7 @@ impl BankClients {
         let has_progress =
             || count("outcome", "committed") >= COMMITS_PER_PHASE && count("reason", "deadlock") > 0;
         eventually("transfers commit, and deadlocks are resolved", async || {
-            has_progress().then_some(())
+            has_progress()
         })
         .await;
     }

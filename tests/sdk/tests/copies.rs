@@ -1,9 +1,9 @@
 //! An agent on a copy of a database (T33).
 
-use synod_processes::cluster::Cluster;
-use synod_processes::eventually;
-use synod_processes::metrics::get;
-use synod_processes::process::{ChildProcess, command};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::eventually;
+use synod_rigs::metrics::get;
+use synod_rigs::process::{ChildProcess, command};
 use synod_sdk_tests::{Engine, World};
 
 use super::adapter;
@@ -23,7 +23,7 @@ async fn expect_rejection(world: &World, url: &str, arguments: &[&str], remedies
     let metrics = agent.line("metrics").await;
     eventually("the agent explains the remedies", async || {
         let log = agent.log_output();
-        remedies.iter().all(|remedy| log.contains(remedy)).then_some(())
+        remedies.iter().all(|remedy| log.contains(remedy))
     })
     .await;
     let readiness = get(&metrics, "/readyz").await.map(|(status, _)| status);

@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
-use synod_processes::certificates::Certificates;
-use synod_processes::process::{self, ChildProcess, command};
+use synod_rigs::certificates::Certificates;
+use synod_rigs::process::{self, ChildProcess, command};
 use synod_sdk_tests::logins::{Logins, ROLE, with_login};
 use synod_sdk_tests::sql::Sql;
 use synod_sdk_tests::wire::{VERSION, Wire};

@@ -7,10 +7,10 @@ use std::process::Stdio;
 
 use serde_json::json;
 use synod_conformance::PrivateServer;
-use synod_processes::process::{self, ChildProcess, ReservedPort, Signal, binary, command, command_in_path};
-use synod_processes::{STARTUP_TIMEOUT, eventually};
+use synod_rigs::dev::{DevCluster, DevOutput};
+use synod_rigs::process::{self, ChildProcess, ReservedPort, Signal, binary, command, command_in_path};
+use synod_rigs::{STARTUP_TIMEOUT, eventually};
 use synod_sdk_tests::Engine;
-use synod_sdk_tests::dev::{DevCluster, DevOutput};
 use synod_sdk_tests::sql::Sql;
 use synod_sdk_tests::tutorial;
 use synod_sdk_tests::wire::Wire;
@@ -109,10 +109,10 @@ async fn check_only_dev_accepts(server: &PrivateServer, problems: &[&str]) {
     let mut dev = ChildProcess::start("dev", dev, directory.path());
     let console_url = DevOutput::read(&mut dev, &[]).await.console_url;
     wait_until_a_branch_begins(&socket).await;
-    let outboxes = synod_processes::console::ConsoleUrl::parse(&console_url).page("/outboxes");
+    let outboxes = synod_rigs::console::ConsoleUrl::parse(&console_url).page("/outboxes");
     eventually("the console reads the database", async || {
         let page = reqwest::get(&outboxes).await.unwrap().text().await.unwrap();
-        page.contains("No queues").then_some(())
+        page.contains("No queues")
     })
     .await;
     for problem in problems {
@@ -168,7 +168,7 @@ async fn temporary_postgres_can_prepare_needs_its_password_and_leaves_nothing_be
         assert_eq!(dev.wait().await, exit_code);
         eventually("the server and its data are gone", async || {
             let is_stopped = TcpStream::connect(&address).await.is_err();
-            (is_stopped && !has_server_directory(temporary.path())).then_some(())
+            is_stopped && !has_server_directory(temporary.path())
         })
         .await;
     }

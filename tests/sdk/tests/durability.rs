@@ -1,7 +1,7 @@
 //! The agent reports only what the synchronous standby has (T25).
 
 use serde_json::{Value, json};
-use synod_processes::eventually;
+use synod_rigs::eventually;
 use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::worker::Worker;
@@ -67,10 +67,7 @@ async fn t25_agent_reports_only_what_the_standby_has() {
     standby.start().unwrap();
     standby::await_state(&world.server, "sync").await;
     assert_eq!(open(&world, &barrier).await.1, json!({ "output": "null" }));
-    eventually("the message is acknowledged", async || {
-        pending().await.is_empty().then_some(())
-    })
-    .await;
+    eventually("the message is acknowledged", async || pending().await.is_empty()).await;
     assert_eq!(world.ledgers("").await[0], ["healthy", "step"]);
 }
 

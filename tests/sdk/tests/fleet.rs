@@ -8,10 +8,10 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
-use synod_processes::metrics::{Scrape, get};
-use synod_processes::process::{ChildProcess, Signal, command};
-use synod_processes::proxy::Proxy;
-use synod_processes::{eventually, eventually_within};
+use synod_rigs::metrics::{Scrape, get};
+use synod_rigs::process::{ChildProcess, Signal, command};
+use synod_rigs::proxy::Proxy;
+use synod_rigs::{eventually, eventually_within};
 use synod_sdk_tests::Engine;
 use synod_sdk_tests::application::{
     Application, Job, begin_work, check_effects, effects_table, publish_script, request, run_work,
@@ -192,7 +192,7 @@ impl Fleet {
         while self.jobs.try_recv().is_ok() {}
         let mut recent = Vec::new();
         while BTreeSet::from_iter(recent.iter().rev().take(20)) != expected {
-            let job = tokio::time::timeout(synod_processes::STEP_TIMEOUT, self.jobs.recv()).await;
+            let job = tokio::time::timeout(synod_rigs::STEP_TIMEOUT, self.jobs.recv()).await;
             let job = job.unwrap_or_else(|_| panic!("the jobs ended before agents {agents:?} shared them"));
             recent.push(job.unwrap().socket);
         }
@@ -266,7 +266,7 @@ async fn check_idle_fleet(engine: Engine) {
         let task_connection_count = 1 + holder_count.clamp(2, 3);
         // Each agent keeps one, and the query has one too.
         let max_connection_count = fleet.agents.len() + task_connection_count + 1;
-        (traffic.iter().all(is_quiet) && connection_count <= max_connection_count).then_some(())
+        traffic.iter().all(is_quiet) && connection_count <= max_connection_count
     })
     .await;
 
@@ -301,7 +301,7 @@ async fn check_idle_fleet(engine: Engine) {
             current.iter().all(|expiry| last.contains(expiry)),
             "a lease was handed back"
         );
-        current.is_empty().then_some(())
+        current.is_empty()
     })
     .await;
 }
@@ -332,7 +332,7 @@ async fn check_termination(engine: Engine) {
         eventually("the first agent has the leases", async || {
             let holders = fleet.task_holders().await;
             let own = holders.iter().filter(|holder| fleet.agents[0].is_named(holder));
-            (own.count() >= 5).then_some(())
+            own.count() >= 5
         })
         .await;
         fleet.add_agent().await;
@@ -414,7 +414,7 @@ async fn check_full_server(engine: Engine) {
     }
     let end = json!({ "op": "end", "branches": { "shop": { "receipt": receipt } } });
     request(&mut wire, end).await.unwrap();
-    let waiters = tokio::time::timeout(synod_processes::STEP_TIMEOUT, waiters.join_all()).await;
+    let waiters = tokio::time::timeout(synod_rigs::STEP_TIMEOUT, waiters.join_all()).await;
     let mut waiters: Vec<Sql> = waiters.unwrap().into_iter().map(Result::unwrap).collect();
     let count = waiters[0]
         .run("SELECT count FROM counters WHERE id = 1")
@@ -490,7 +490,7 @@ async fn check_shared_topic(engine: Engine) {
         fleet.agents[1].process.signal(Signal::STOP);
         let members = format!("SELECT relay FROM {}", fleet.table("synod_outbox_member"));
         eventually("the paused agent's share has expired", async || {
-            (fleet.query(&members).await.len() == 2).then_some(())
+            fleet.query(&members).await.len() == 2
         })
         .await;
         fleet.wait_for_jobs_at(&[2, 3]).await;
@@ -504,7 +504,7 @@ async fn check_shared_topic(engine: Engine) {
         () = changing => {}
     }
     eventually_within(SETTLE_TIMEOUT, "all messages are delivered", async || {
-        fleet.query(&pending).await.is_empty().then_some(())
+        fleet.query(&pending).await.is_empty()
     })
     .await;
     // The last transaction may have committed after its future was dropped.
@@ -555,11 +555,7 @@ async fn instances_share_the_confirms_of_a_step_and_repeat_none() {
             .await;
     }
     eventually_within(SETTLE_TIMEOUT, "all steps are confirmed", async || {
-        fleet
-            .query("SELECT id FROM synod.synod_outbox")
-            .await
-            .is_empty()
-            .then_some(())
+        fleet.query("SELECT id FROM synod.synod_outbox").await.is_empty()
     })
     .await;
     let jobs = Vec::from_iter(std::iter::from_fn(|| fleet.jobs.try_recv().ok()));
@@ -582,7 +578,7 @@ async fn agent_passes_on_the_hints_of_a_publish_and_of_a_confirm() {
     let mut listener = sqlx::postgres::PgListener::connect(&fleet.url).await.unwrap();
     listener.listen(&channel).await.unwrap();
     let mut next_hint = async || {
-        let received = tokio::time::timeout(synod_processes::STEP_TIMEOUT, listener.recv()).await;
+        let received = tokio::time::timeout(synod_rigs::STEP_TIMEOUT, listener.recv()).await;
         received.unwrap().unwrap().payload().to_owned()
     };
 

@@ -1,10 +1,10 @@
 //! What the console and `synod txn get` show of an agent's transactions.
 
 use serde_json::{Value, json};
-use synod_processes::cluster::Cluster;
-use synod_processes::console::ConsoleProcess;
-use synod_processes::eventually;
-use synod_processes::process::{command, run};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::console::ConsoleProcess;
+use synod_rigs::eventually;
+use synod_rigs::process::{command, run};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::{Engine, World};
 
@@ -159,7 +159,7 @@ async fn check_victims_page_shows_the_cycle(world: &World, console: &ConsoleProc
     eventually("the younger transaction is the victim", async || {
         request(&mut older, wait("a", &victim_gtid)).await;
         let reply = victim.request(&wait("b", &older_gtid)).await.unwrap();
-        (reply["reason"] == "deadlock").then_some(())
+        reply["reason"] == "deadlock"
     })
     .await;
     abort(victim, "no connection").await;

@@ -3,8 +3,8 @@
 use serde_json::{Map, json};
 use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
-use synod_processes::STEP_TIMEOUT;
-use synod_processes::process::{self, ChildProcess, command};
+use synod_rigs::STEP_TIMEOUT;
+use synod_rigs::process::{self, ChildProcess, command};
 use synod_sdk_tests::wire::Wire;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;

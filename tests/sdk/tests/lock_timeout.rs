@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join;
 use serde_json::{Value, json};
-use synod_processes::eventually;
+use synod_rigs::eventually;
 use synod_sdk_tests::application::{begin_work, publish_script, request};
 use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;

@@ -10,10 +10,10 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use serde_json::{Value, json};
 use sha2::Sha256;
 use synod_conformance::PrivateServer;
-use synod_processes::metrics::get;
-use synod_processes::process::{self, ChildProcess, command};
-use synod_processes::proxy::Proxy;
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::metrics::get;
+use synod_rigs::process::{self, ChildProcess, command};
+use synod_rigs::proxy::Proxy;
+use synod_rigs::{STEP_TIMEOUT, eventually};
 use synod_sdk_tests::sql::Sql;
 use synod_sdk_tests::wire::VERSION;
 use tempfile::TempDir;
@@ -79,10 +79,7 @@ impl Relay {
     }
 
     async fn wait_for_log(&self, text: &str) {
-        eventually(text, async || {
-            self.agent.log_output().contains(text).then_some(())
-        })
-        .await;
+        eventually(text, async || self.agent.log_output().contains(text)).await;
     }
 
     async fn wait_for_readiness(&self, status: u16) {
@@ -299,13 +296,7 @@ async fn d15_console_follows_a_rotated_password_and_secret() {
     };
     let wait_for_text = async |secret, text| {
         eventually(text, async || {
-            fetch(secret)
-                .await
-                .text()
-                .await
-                .unwrap()
-                .contains(text)
-                .then_some(())
+            fetch(secret).await.text().await.unwrap().contains(text)
         })
         .await;
     };
@@ -366,7 +357,7 @@ async fn check_read_only(server: &PrivateServer, set_read_only: impl AsyncFn(boo
         let request = request.header("content-type", "application/cloudevents+json");
         let response = request.body(event.to_string()).send().await.unwrap();
         assert_eq!(response.status(), 503);
-        response.text().await.unwrap().contains("read-only").then_some(())
+        response.text().await.unwrap().contains("read-only")
     })
     .await;
     set_read_only(false).await;

@@ -22,7 +22,7 @@ mod workers;
 use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt as _;
-use synod_processes::process::{binary, command};
+use synod_rigs::process::{binary, command};
 use synod_sdk_tests::faults::{self, Party};
 use synod_sdk_tests::{
     Adapter, Engine, World, backlog, deadlocks, messages, outages, round_trips, rules,

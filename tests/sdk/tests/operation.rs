@@ -8,8 +8,8 @@ use axum::routing::post;
 use futures::future::join_all;
 use serde_json::json;
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
-use synod_processes::process::{self, ChildProcess, command};
+use synod_rigs::eventually;
+use synod_rigs::process::{self, ChildProcess, command};
 use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::{Engine, World};
@@ -326,7 +326,7 @@ async fn agent_under_load_stays_within_its_default_connections() {
     };
     eventually("the other agent's connections have ended", async || {
         let count = "SELECT count(*)::text FROM pg_stat_activity WHERE datname = 'a' AND backend_type = 'client backend'";
-        (world.query("b", count).await[0].parse::<u32>().unwrap() <= 9).then_some(())
+        world.query("b", count).await[0].parse::<u32>().unwrap() <= 9
     })
     .await;
     tokio::select! {

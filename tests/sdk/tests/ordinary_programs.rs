@@ -2,8 +2,8 @@
 //! database's error.
 
 use serde_json::{Value, json};
-use synod_processes::eventually;
-use synod_processes::process::{Signal, run};
+use synod_rigs::eventually;
+use synod_rigs::process::{Signal, run};
 use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::{Engine, World};

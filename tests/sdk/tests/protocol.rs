@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::{STEP_TIMEOUT, eventually};
 use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::worker::Worker;
@@ -173,7 +173,7 @@ async fn t24_request_that_waits_until_the_deadline_gets_one_reply() {
         async || {
             let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
             let opening = wire.request(&json!({ "op": "begin" })).await.unwrap();
-            opening["branches"]["a"].is_null().then_some(())
+            opening["branches"]["a"].is_null()
         },
     )
     .await;
@@ -271,7 +271,7 @@ async fn t15_log_decides_a_transaction_with_one_branch() {
         async || {
             let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
             let reply = wire.request(&json!({ "op": "begin" })).await.unwrap();
-            (reply["error"] == "retry").then_some(())
+            reply["error"] == "retry"
         },
     )
     .await;

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 use synod_conformance::PrivateServer;
-use synod_processes::cluster::Cluster;
-use synod_processes::metrics::{Scrape, get};
-use synod_processes::process::{ChildProcess, Signal, command};
-use synod_processes::proxy::Proxy;
-use synod_processes::{eventually, eventually_within};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::metrics::{Scrape, get};
+use synod_rigs::process::{ChildProcess, Signal, command};
+use synod_rigs::proxy::Proxy;
+use synod_rigs::{eventually, eventually_within};
 use synod_sdk_tests::application::{request, run_work};
 use synod_sdk_tests::sql::Sql;
 use synod_sdk_tests::wire::Wire;
@@ -94,10 +94,7 @@ impl Tenants {
     }
 
     async fn wait_for_log(&self, text: &str) {
-        eventually(text, async || {
-            self.agent.log_output().contains(text).then_some(())
-        })
-        .await;
+        eventually(text, async || self.agent.log_output().contains(text)).await;
     }
 
     async fn wait_for_removals(&self) {
@@ -111,7 +108,7 @@ impl Tenants {
     /// Waits until the coordinator has registered the database again, after an outage or the removal of another database.
     async fn wait_for_registration(&self, database: &str) {
         eventually("a branch can begin", async || {
-            (self.begin(database).await.1["error"] != "retry").then_some(())
+            self.begin(database).await.1["error"] != "retry"
         })
         .await;
     }
@@ -294,7 +291,7 @@ async fn reload_adds_databases_and_removes_one_only_after_its_branches_are_finis
     eventually("its connections are closed", async || {
         let has_none =
             count("pg_stat_activity WHERE datname = 't1' AND backend_type = 'client backend'").trim() == "0";
-        (has_none && is_removing().await.is_none()).then_some(())
+        has_none && is_removing().await.is_none()
     })
     .await;
     tenants.commit(&server, "t0").await;
@@ -373,10 +370,7 @@ async fn t11_database_of_another_cluster_fails_alone_although_it_opens_before_a_
     let configuration = entries(server.url(), 0..1, false) + &foreign;
     let tenants = Tenants::start_with(&configuration, |leader| leader.stall(|_| true)).await;
     for reason in ["it could be a copy", "belongs to coordinator"] {
-        eventually(reason, async || {
-            tenants.agent.log_output().contains(reason).then_some(())
-        })
-        .await;
+        eventually(reason, async || tenants.agent.log_output().contains(reason)).await;
         tenants.wait_for(1, 1, true).await;
         tenants.leader.stall(|_| false);
     }

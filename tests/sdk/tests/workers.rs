@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, ReservedPort, Signal, command};
+use synod_rigs::eventually;
+use synod_rigs::process::{ChildProcess, ReservedPort, Signal, command};
 use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::worker::{Worker, check_concurrency};
@@ -151,7 +151,6 @@ async fn slow_handlers_run_once_and_outlast_a_change_of_the_lease_and_a_shutdown
             .query("a", "SELECT id FROM synod.synod_outbox")
             .await
             .is_empty()
-            .then_some(())
     })
     .await;
 }

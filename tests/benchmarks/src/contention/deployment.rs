@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 use synod_conformance::PrivateServer;
-use synod_processes::process::{ChildProcess, ReservedPort};
+use synod_rigs::process::{ChildProcess, ReservedPort};
 use tempfile::TempDir;
 use tokio::process::Command;
 

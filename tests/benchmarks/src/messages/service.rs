@@ -24,7 +24,7 @@ use crate::ComparisonError;
 use crate::cluster::cpu_of;
 use crate::sdk_setup::{Build, spawn_script};
 use std::time::Duration;
-use synod_processes::process::ChildProcess;
+use synod_rigs::process::ChildProcess;
 use tempfile::TempDir;
 
 /// The name of every agent's service.

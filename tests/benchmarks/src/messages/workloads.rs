@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use synod_conformance::PrivateServer;
 #[cfg(feature = "kafka")]
 use synod_integration::kafka_broker::KafkaBroker;
-use synod_processes::process::ReservedPort;
+use synod_rigs::process::ReservedPort;
 use tokio::time::sleep;
 
 const ONE_MESSAGE: Messages = Messages {

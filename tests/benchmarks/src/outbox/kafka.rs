@@ -17,7 +17,7 @@ use std::time::Duration;
 use synod::kafka::KafkaSink;
 use synod::outbox::{Delivery, SendError, Sink};
 use synod_integration::kafka_broker::KafkaBroker;
-use synod_processes::proxy::Proxy;
+use synod_rigs::proxy::Proxy;
 use tokio::runtime::Runtime;
 
 const PARTITION_COUNT: i32 = 12;

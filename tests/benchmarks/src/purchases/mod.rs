@@ -21,7 +21,7 @@ use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod::{Attached, BoxError, Participant};
 use synod_conformance::PrivateServer;
-use synod_processes::proxy::{Proxy, RequestFault};
+use synod_rigs::proxy::{Proxy, RequestFault};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 

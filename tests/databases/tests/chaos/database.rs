@@ -5,8 +5,8 @@ use std::fs;
 
 use synod::BoxError;
 use synod_conformance::PrivateServer;
-use synod_processes::ledger::BankLedger;
-use synod_processes::process::{Signal, send_signal};
+use synod_rigs::ledger::BankLedger;
+use synod_rigs::process::{Signal, send_signal};
 
 use crate::bank::{create_database, read_ledger};
 use crate::{list_prepared, query};

@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use synod::BoxError;
 use synod_conformance::PrivateServer;
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::process::{ChildProcess, ReservedPort, Signal, send_signal};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::process::{ChildProcess, ReservedPort, Signal, send_signal};
 
 use super::database::BankDatabase;
 use super::network::{Cut, Network, Node};

@@ -23,8 +23,8 @@ use std::time::Duration;
 use fastrand::Rng;
 use synod::BoxError;
 use synod_conformance::PrivateServer;
-use synod_processes::STEP_TIMEOUT;
-use synod_processes::bank::Verdict;
+use synod_rigs::STEP_TIMEOUT;
+use synod_rigs::bank::Verdict;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 

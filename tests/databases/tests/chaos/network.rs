@@ -5,7 +5,7 @@ use std::fs;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use synod_processes::proxy::{ProxiedConnection, Proxy};
+use synod_rigs::proxy::{ProxiedConnection, Proxy};
 
 /// A process, or a database server with all its processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use synod::BoxError;
-use synod_processes::bank::{TransferRequest, TransferResponse, Verdict};
+use synod_rigs::bank::{TransferRequest, TransferResponse, Verdict};
 use tokio::task::JoinHandle;
 
 use super::deployment::Deployment;
@@ -109,7 +109,7 @@ impl Teller {
     pub(super) async fn finish(self) -> Result<Vec<Option<bool>>, BoxError> {
         let mut results = Vec::new();
         for (number, response) in self.responses.into_iter().enumerate() {
-            let response = tokio::time::timeout(synod_processes::STEP_TIMEOUT, response).await;
+            let response = tokio::time::timeout(synod_rigs::STEP_TIMEOUT, response).await;
             let response = response.map_err(|_| format!("transfer {number} never ended"))??;
             results.push(match response.as_ref().map(TransferResponse::verdict) {
                 Some(Verdict::Unspecified) => return Err(format!("transfer {number}: {response:?}").into()),

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use synod::locks::LeaseOptions;
 use synod_conformance::PrivateServer;
-use synod_processes::certificates::{Certificates, OPERATOR, tls_dir};
-use synod_processes::cluster::Cluster;
-use synod_processes::console::{ConsoleProcess, between, unescape, without_tags};
-use synod_processes::eventually;
-use synod_processes::message_service::start_message_services;
-use synod_processes::process::{ChildProcess, binary, command_in_path, run};
+use synod_rigs::certificates::{Certificates, OPERATOR, tls_dir};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::console::{ConsoleProcess, between, unescape, without_tags};
+use synod_rigs::eventually;
+use synod_rigs::message_service::start_message_services;
+use synod_rigs::process::{ChildProcess, binary, command_in_path, run};
 use tokio::process::Command;
 
 use super::{PAGE_SIZE, complete_page, publish_dead_letters};

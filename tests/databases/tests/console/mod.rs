@@ -9,9 +9,9 @@ use synod::outbox::{Admin, Consumer, Message, MessageFilter, MessageState, Outbo
 use synod::stores::postgres::PostgresDatabase;
 use synod::stores::redb::RedbDatabase;
 use synod::{Attached, Participant, Transaction};
-use synod_processes::cluster::Cluster;
-use synod_processes::console::ConsoleProcess;
-use synod_processes::eventually;
+use synod_rigs::cluster::Cluster;
+use synod_rigs::console::ConsoleProcess;
+use synod_rigs::eventually;
 use tempfile::TempDir;
 
 /// The number of rows on a page of a list.
@@ -86,7 +86,7 @@ async fn publish_dead_letters(url: &str, count: usize) {
     let relay = tokio::spawn(outbox.run_relay());
     let dead = MessageFilter::default().state(MessageState::Dead);
     eventually("every message is a dead letter", async || {
-        (Admin::outbox(&store).list(&dead).await.unwrap().len() == count).then_some(())
+        Admin::outbox(&store).list(&dead).await.unwrap().len() == count
     })
     .await;
     relay.abort();

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use synod_conformance::PrivateServer;
-use synod_processes::assert_fastest_run_within;
-use synod_processes::console::{ConsoleProcess, without_tags};
-use synod_processes::proxy::Proxy;
+use synod_rigs::assert_fastest_run_within;
+use synod_rigs::console::{ConsoleProcess, without_tags};
+use synod_rigs::proxy::Proxy;
 
 use super::{Shop, publish_dead_letters};
 use crate::database_cli::{Deployment, LONG};

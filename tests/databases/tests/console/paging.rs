@@ -6,7 +6,7 @@ use synod::locks::LeaseOptions;
 use synod::outbox::{Admin, MessageFilter};
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::console::{ConsoleProcess, between, unescape};
+use synod_rigs::console::{ConsoleProcess, between, unescape};
 
 use super::{PAGE_SIZE, Shop, complete_page, publish_dead_letters};
 

@@ -7,8 +7,8 @@ use synod::outbox::Message;
 use synod::stores::postgres::PostgresDatabase;
 use synod::{BoxError, Gtid, RetryOptions, UnixMillis};
 use synod_conformance::PrivateServer;
-use synod_processes::console::{between, without_tags};
-use synod_processes::process::run;
+use synod_rigs::console::{between, without_tags};
+use synod_rigs::process::run;
 
 use super::{Shop, rejecting_outbox};
 

@@ -9,7 +9,7 @@ use synod::inbox::{Delivery, Inbox};
 use synod::outbox::Sink as _;
 use synod::steps::StepId;
 use synod::{BoxError, Participant};
-use synod_processes::STEP_TIMEOUT;
+use synod_rigs::STEP_TIMEOUT;
 use synod_sdk_tests::sql::join_script;
 use synod_sdk_tests::wire::{VERSION, Wire};
 use tokio::net::UnixStream;

@@ -16,7 +16,7 @@ use synod::resource::{ResourceError, ResourceManager as _};
 use synod::steps::{Barrier, BarrierError, StepId};
 use synod::testing::Coordinator;
 use synod::{Attached, BoxError, Participant, Transaction, TransactionOptions};
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::{STEP_TIMEOUT, eventually};
 use synod_sdk_tests::programs::{Action, GroupKind, NestedEnd, Program, Step, poll_at_most};
 use tokio::time::timeout;
 

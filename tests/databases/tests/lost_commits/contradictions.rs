@@ -4,7 +4,7 @@ use synod::resource::FencingStore;
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod::stores::redb::RedbDatabase;
-use synod_processes::cluster::{Cluster, REPLICAS};
+use synod_rigs::cluster::{Cluster, REPLICAS};
 
 use super::service::{Service, await_hazards, await_report, hazard_count, operate, operate_until_accepted};
 
@@ -87,7 +87,7 @@ async fn t35_database_that_returns_after_a_release_raises_a_hazard() {
     }
     for id in REPLICAS {
         std::fs::remove_dir_all(cluster.data(id)).unwrap();
-        let restored = synod_processes::process::run(cluster.restore_command(id, &backup)).await;
+        let restored = synod_rigs::process::run(cluster.restore_command(id, &backup)).await;
         assert_eq!(restored.status.code(), Some(0), "{restored:?}");
     }
     let started_at = synod_proto::environment::WallClock::system().now();

@@ -11,9 +11,9 @@ use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod::stores::redb::RedbDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::cluster::Cluster;
-use synod_processes::eventually;
 use synod_proto::environment::WallClock;
+use synod_rigs::cluster::Cluster;
+use synod_rigs::eventually;
 
 use crate::retry_until_ok;
 use crate::steps::Provider;

@@ -9,8 +9,8 @@ use synod::resource::FencingStore;
 use synod::{
     Attached, Gtid, Participant, ParticipantBuilder, Transaction, TransactionHandle, TransactionOptions,
 };
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::eventually;
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::eventually;
 
 use crate::retry_until_ok;
 
@@ -93,7 +93,7 @@ impl<S: FencingStore> Service<S> {
 
     pub(super) async fn await_state(&self, gtid: Gtid, expected: &str) {
         let what = format!("the branch is {expected}");
-        eventually(&what, async || (self.state(gtid).await == expected).then_some(())).await;
+        eventually(&what, async || self.state(gtid).await == expected).await;
     }
 }
 
@@ -106,7 +106,7 @@ pub(super) async fn operate(cluster: &Cluster, command: &[&str]) -> bool {
 /// Repeats the command, because a new leader must first collect the services' reports.
 pub(super) async fn operate_until_accepted(cluster: &Cluster, command: &[&str]) {
     eventually("the command is accepted", async || {
-        operate(cluster, command).await.then_some(())
+        operate(cluster, command).await
     })
     .await;
 }
@@ -128,8 +128,5 @@ pub(super) async fn hazard_count(cluster: &Cluster) -> u64 {
 
 pub(super) async fn await_hazards(cluster: &Cluster, count: u64) {
     let what = format!("there are {count} hazards");
-    eventually(&what, async || {
-        (hazard_count(cluster).await == count).then_some(())
-    })
-    .await;
+    eventually(&what, async || hazard_count(cluster).await == count).await;
 }

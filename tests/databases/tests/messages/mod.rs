@@ -1,5 +1,4 @@
-//! Tests of the outbox and the inbox between two databases, over loopback gRPC. `fixture.rs`, `delivery.rs` and
-//! `faults.rs` are submodules of both `postgres` and `mysql`, so their tests run against both databases.
+//! Tests of the outbox and the inbox between two databases, over loopback gRPC.
 
 mod mysql;
 mod postgres;
@@ -11,7 +10,7 @@ use synod::Participant;
 use synod::grpc::{InboxAccess, InboxSink};
 use synod::inbox::Inbox;
 use synod::outbox::{Admin, Consumer, Outbox, OutboxStore, Sink};
-use synod_processes::cluster::Cluster;
+use synod_rigs::cluster::Cluster;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};

@@ -3,8 +3,8 @@
 use serde_json::json;
 use synod::BoxError;
 use synod::steps::StepId;
-use synod_processes::STEP_TIMEOUT;
-use synod_processes::process::{ChildProcess, command};
+use synod_rigs::STEP_TIMEOUT;
+use synod_rigs::process::{ChildProcess, command};
 use synod_sdk_tests::wire::Wire;
 use tempfile::TempDir;
 

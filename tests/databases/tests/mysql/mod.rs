@@ -3,31 +3,17 @@
 
 mod administration;
 mod agent;
-#[path = "../blocking.rs"]
-mod blocking;
-#[path = "../connections.rs"]
-mod connections;
-#[path = "../deadlock_durations.rs"]
-mod deadlock_durations;
-#[path = "../deadlocks.rs"]
-mod deadlocks;
-#[path = "../guards.rs"]
-mod guards;
-#[path = "../instances.rs"]
-mod instances;
 mod legacy_commits;
-#[path = "../lock_waits.rs"]
-mod lock_waits;
 mod mysql_only;
 mod newer_mariadb;
 mod outages;
 mod routing;
 mod row_locks;
 mod schema_changes;
+#[path = "../shared/mod.rs"]
+mod shared;
 mod silent_rollback;
 mod stale_id;
-#[path = "../steps/cases.rs"]
-mod steps;
 
 use std::sync::LazyLock;
 use std::sync::atomic::Ordering;

@@ -6,7 +6,7 @@ use synod::outbox::Sink as _;
 use synod::resource::ResourceManager as _;
 use synod::stores::mysql::{Isolation, MySqlDatabase};
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 use super::agent::Agent;
 use super::{MySqlShop, SELL, SERVER, connect, open, run};

@@ -7,7 +7,7 @@ use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::resource::{FinishResult, ResourceError, ResourceManager as _, RetryAdvice};
 use synod::stores::mysql::MySqlDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::proxy::Proxy;
+use synod_rigs::proxy::Proxy;
 use tokio::time::timeout;
 
 use super::{MySqlShop, MySqlTransaction, SELL, SERVER, begin_backup, connect, end_backup, open, run};

@@ -1,6 +1,6 @@
 //! On MariaDB, only the connection that prepared a branch can finish it without a `KILL`.
 
-use super::instances::{BranchKind, TwoInstances};
+use super::shared::instances::{BranchKind, TwoInstances};
 
 /// B23: commits and aborts go to the instance that voted.
 #[tokio::test(flavor = "multi_thread")]

@@ -13,8 +13,8 @@ use synod::resource::FencingStore as _;
 use synod::steps::BarrierStore as _;
 use synod::steps::StepId;
 use synod::stores::mysql::{MySqlDatabase, MySqlOptions, MySqlTransaction};
-use synod_processes::eventually;
 use synod_proto::ids::FencingToken;
+use synod_rigs::eventually;
 
 use super::{SERVER, connect, run};
 use crate::message_tables::delivery;
@@ -49,7 +49,7 @@ async fn check_rollback_of_holder(lock: impl AsyncFn(&MySqlDatabase, u8) -> MySq
                 let text = |column| row.get_unchecked::<Option<&str>, _>(column).unwrap_or_default();
                 text("db") == name && text("Command") != "Sleep" && row.get_unchecked::<i64, _>("Time") > 0
             });
-            (waiting.count() >= waiter_count).then_some(())
+            waiting.count() >= waiter_count
         });
         tokio::select! {
             _ = waiters.next() => panic!("the lock has two holders"),

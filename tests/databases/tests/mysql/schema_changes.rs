@@ -14,15 +14,16 @@ use sqlx::{AssertSqlSafe, MySqlConnection, Row as _};
 use synod::resource::{BranchContext, FinishResult, PrepareResult, ResourceManager as _};
 use synod::stores::mysql::{MySqlDatabase, MySqlOptions, MySqlTransaction};
 use synod_conformance::PrivateServer;
-use synod_processes::cluster::Cluster;
-use synod_processes::eventually;
+use synod_rigs::cluster::Cluster;
+use synod_rigs::eventually;
 use synod_sdk_tests::wire::Wire;
 use tempfile::TempDir;
 
 use super::agent::Agent;
 use super::newer_mariadb::is_at_least;
 use super::{connect, run};
-use crate::{CLUSTER_ID, COUNT, is_mariadb, markdown, retry_until_ok};
+use crate::{CLUSTER_ID, COUNT, is_mariadb, retry_until_ok};
+use synod_rigs::markdown;
 
 const GUIDE: &str = include_str!("../../../../coordinator/docs/databases/mysql.md");
 
@@ -317,9 +318,7 @@ impl Service {
                 let mut wire = self.agent.connect().await.unwrap();
                 let begin = json!({ "op": "begin", "deadline_ms": DEADLINE.as_secs() * 1000 });
                 eventually("the agent has a coordinator", async || {
-                    wire.request(&begin).await.unwrap()["error"]
-                        .is_null()
-                        .then_some(())
+                    wire.request(&begin).await.unwrap()["error"].is_null()
                 })
                 .await;
                 let scripts = wire.request(&json!({ "op": "branch" })).await.unwrap();
@@ -454,7 +453,7 @@ impl Tables {
     /// Also returns once the schema change has ended.
     async fn wait_for_waiters(&self, lock: Lock, count: usize, is_done: &Cell<bool>) {
         eventually("the statements wait for a lock", async || {
-            (is_done.get() || self.waiter_count(lock).await >= count).then_some(())
+            is_done.get() || self.waiter_count(lock).await >= count
         })
         .await;
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use sqlx::MySqlConnection;
 use synod::resource::ResourceManager as _;
-use synod_processes::proxy::Proxy;
+use synod_rigs::proxy::Proxy;
 
 use super::{connect, open, run};
 use crate::branch;

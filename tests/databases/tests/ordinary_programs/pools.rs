@@ -9,7 +9,7 @@ use synod::inbox::{Delivery, Inbox};
 use synod::outbox::Sink as _;
 use synod::stores::postgres::PostgresDatabase;
 use synod::{BoxError, IncomingCall};
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 use super::{CREATE, INSERT, Server, Shop, effects};
 
@@ -129,7 +129,7 @@ async fn t30_callee_may_use_the_pool_only_in_its_hooks() -> Result<(), BoxError>
     txn.send(server.post("/hook")).await?;
     txn.commit().await?;
     eventually("the hook has written", async || {
-        (effects(&shop.stock).await == ["branch", "hook"]).then_some(())
+        effects(&shop.stock).await == ["branch", "hook"]
     })
     .await;
     Ok(())

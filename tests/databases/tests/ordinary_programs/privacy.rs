@@ -7,8 +7,8 @@ use axum::response::Response;
 use axum::{Router, routing::post};
 use synod::axum::error_response;
 use synod::{BoxError, Error, IncomingCall};
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::process::run;
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::process::run;
 
 use super::{INSERT, Server, Shop};
 use crate::safe_defaults::{assert_mentions, warnings};

@@ -8,7 +8,7 @@ use synod::agent::{Agent, Client, ConnectionSettings, DatabaseSettings, MIN_CONN
 use synod::inbox::Inbox;
 use synod::steps::StepId;
 use synod::testing::Coordinator;
-use synod_processes::STEP_TIMEOUT;
+use synod_rigs::STEP_TIMEOUT;
 use synod_sdk_tests::sql::join_script;
 use synod_sdk_tests::wire::{VERSION, Wire};
 use tokio::net::UnixStream;

@@ -8,8 +8,8 @@ use synod::inbox::Inbox;
 use synod::outbox::{Consumer, Message, Outbox};
 use synod::resource::{CoordinatorLink, FinishResult, ResourceManager as _};
 use synod::stores::postgres::PostgresOptions;
-use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, command};
+use synod_rigs::eventually;
+use synod_rigs::process::{ChildProcess, command};
 
 use super::{PostgresShop, SELL, SERVER, connect, open, run};
 use crate::{CLUSTER_ID, branch};
@@ -121,7 +121,7 @@ async fn grants_that_the_errors_name_are_documented_and_sufficient() -> Result<(
     .await?;
     tx.commit().await?;
     eventually("both messages are applied", async || {
-        (shop.count_of("bolt").await == "1").then_some(())
+        shop.count_of("bolt").await == "1"
     })
     .await;
     Ok(())

@@ -3,40 +3,19 @@
 
 mod administration;
 mod agent;
-#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
-#[path = "../blocking.rs"]
-mod blocking;
-#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
-#[path = "../connections.rs"]
-mod connections;
-#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
-#[path = "../deadlock_durations.rs"]
-mod deadlock_durations;
-#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
-#[path = "../deadlocks.rs"]
-mod deadlocks;
-#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
-#[path = "../guards.rs"]
-mod guards;
 mod hardening;
-#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
-#[path = "../instances.rs"]
-mod instances;
-#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
-#[path = "../lock_waits.rs"]
-mod lock_waits;
 mod outages;
 mod outcomes;
 mod participant;
 mod pooler;
 mod scripts;
 mod servers;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "../shared/mod.rs"]
+mod shared;
 mod stale_id;
 mod standbys;
 mod statistics;
-#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
-#[path = "../steps/cases.rs"]
-mod steps;
 mod work;
 
 use std::sync::LazyLock;

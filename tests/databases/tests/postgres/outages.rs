@@ -10,7 +10,7 @@ use synod::resource::{FinishResult, ResourceManager as _};
 use synod::stores::postgres::PostgresDatabase;
 use synod::{BoxError, RetryOptions};
 use synod_conformance::PrivateServer;
-use synod_processes::proxy::Proxy;
+use synod_rigs::proxy::Proxy;
 
 use super::{PostgresShop, PostgresTransaction, SELL, SERVER, connect, open, run, text};
 use crate::messages::coordinator;

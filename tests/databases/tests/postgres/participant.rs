@@ -5,8 +5,8 @@ use std::time::Duration;
 use sqlx::PgPool;
 use synod::stores::postgres::PostgresOptions;
 use synod::{TransactionHandle, TransactionOutcome};
-use synod_processes::eventually;
 use synod_proto::session::TransactionStatus;
+use synod_rigs::eventually;
 
 use super::{SELL, SERVER, connect, run, text};
 use crate::messages::coordinator;

@@ -7,11 +7,11 @@ use synod::stores::postgres::{PostgresDatabase, PostgresOptions};
 use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
 use synod_participant_core::step::Intent;
-use synod_processes::proxy::Proxy;
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::proxy::Proxy;
+use synod_rigs::{STEP_TIMEOUT, eventually};
 use synod_sdk_tests::standby;
 
-use super::deadlocks::{StockService, create_stock, intercept_cancellation};
+use super::shared::deadlocks::{StockService, create_stock, intercept_cancellation};
 use super::{PostgresShop, SELL, SERVER, open, run, text};
 use crate::message_tables::delivery;
 use crate::{CLUSTER_ID, branch, retry_until_ok};

@@ -11,7 +11,7 @@ use synod::resource::{Continuation, ResourceManager as _};
 use synod::steps::{Barrier, StepId};
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::{STEP_TIMEOUT, eventually};
 
 use super::agent::{InProcessAgent, ScopeKind, ScriptedScope, TOPIC};
 use super::{connect, open, run, text};
@@ -89,7 +89,7 @@ impl TrackingServer {
             "SELECT count(*) FROM pg_stat_activity WHERE state = 'active' AND query LIKE 'COMMIT PREPARED%'",
         ] {
             eventually("phase 2 has ended", async || {
-                (text(&mut self.admin, pending).await == "0").then_some(())
+                text(&mut self.admin, pending).await == "0"
             })
             .await;
         }

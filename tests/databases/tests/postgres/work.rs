@@ -153,7 +153,7 @@ async fn connection_is_closed_after_deallocate_all() {
     drop(tx);
     let count = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {victim}");
     let is_closed = async || (text(&mut shop.admin, &count).await == "0").then_some(());
-    synod_processes::eventually("the connection is closed", is_closed).await;
+    synod_rigs::eventually("the connection is closed", is_closed).await;
     shop.prepared(SELL).await;
 }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use synod::{BoxError, Participant, Transaction, TransactionOptions};
 use synod_conformance::PrivateServer;
-use synod_processes::cluster::Cluster;
-use synod_processes::process::{ChildProcess, ReservedPort, command};
-use synod_processes::{eventually, wait_for_listener};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::process::{ChildProcess, ReservedPort, command};
+use synod_rigs::{eventually, wait_for_listener};
 use tempfile::TempDir;
 
 use super::{Release, sql};

@@ -6,7 +6,7 @@ use synod::outbox::{Admin, Consumer, MessageFilter, MessageState, Outbox};
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::{STEP_TIMEOUT, eventually};
 use tokio::time::timeout;
 
 use super::{next_version, sql};
@@ -78,12 +78,7 @@ async fn assert_delivers<S: InboxStore>(store: S) {
     admin.discard(&dead[0].id, None, "ann", "obsolete").await.unwrap();
     assert_next("blocked", 1).await;
     eventually("the outbox is empty", async || {
-        admin
-            .list(&MessageFilter::default())
-            .await
-            .unwrap()
-            .is_empty()
-            .then_some(())
+        admin.list(&MessageFilter::default()).await.unwrap().is_empty()
     })
     .await;
 }

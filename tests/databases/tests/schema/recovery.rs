@@ -1,8 +1,8 @@
 //! Prepared branches in tables that no service can start on.
 
 use synod_conformance::PrivateServer;
-use synod_processes::console::ConsoleProcess;
-use synod_processes::process::{command, run};
+use synod_rigs::console::ConsoleProcess;
+use synod_rigs::process::{command, run};
 
 use super::Release::{Current, Next};
 use super::deployment::{Deployment, ServiceInstance, create_database, effects};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
-use synod_processes::process::{command, run};
+use synod_rigs::eventually;
+use synod_rigs::process::{command, run};
 
 use super::Release::{Current, Next};
 use super::deployment::{Deployment, PreparedOrder, ServiceInstance, create_database, effects};
@@ -128,7 +128,7 @@ async fn replace_each_release(
         workload.route(service, &[survivor]);
         workload.commit(order).await;
         eventually("the other release commits the branch", async || {
-            effects(url, "orders").await.contains(&name).then_some(())
+            effects(url, "orders").await.contains(&name)
         })
         .await;
         let restarted = workload.deployment.spawn(release, url).listening().await;
@@ -146,10 +146,7 @@ async fn assert_applied_once(url: &str, committed: &[String]) {
         crate::list_prepared(url),
         "SELECT priority FROM synod_outbox LIMIT 1",
     ] {
-        eventually(unfinished, async || {
-            sql(url, unfinished).await.is_empty().then_some(())
-        })
-        .await;
+        eventually(unfinished, async || sql(url, unfinished).await.is_empty()).await;
     }
     for writer in ["orders", "shipping", "billing"] {
         assert_eq!(effects(url, writer).await, committed, "{writer} in {url}");
@@ -203,6 +200,6 @@ impl Workload {
     async fn wait_for_commits(&self) {
         let count = || self.committed.borrow().len();
         let goal = count() + 5 * IN_FLIGHT;
-        eventually("more orders commit", async || (count() >= goal).then_some(())).await;
+        eventually("more orders commit", async || count() >= goal).await;
     }
 }

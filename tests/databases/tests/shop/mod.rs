@@ -1,17 +1,15 @@
 //! Tests of `examples/shop`: its README, and its consistency under kills.
 
-mod deployment;
-mod kills;
 mod story;
-mod transcript;
 
-use deployment::ShopDeployment;
-use synod_processes::process::{ChildProcess, command};
-use synod_processes::wait_for_listener;
-use transcript::README;
+use synod_rigs::process::{ChildProcess, command};
+use synod_rigs::shop::deployment::ShopDeployment;
+use synod_rigs::shop::kills;
+use synod_rigs::shop::transcript::{self, README};
+use synod_rigs::wait_for_listener;
 
-use crate::markdown::blocks;
 use crate::tutorial::build;
+use synod_rigs::markdown::blocks;
 
 #[tokio::test]
 #[ignore = "needs MariaDB"]

@@ -3,13 +3,13 @@
 
 use futures::FutureExt as _;
 use serde_json::json;
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::console::ConsoleProcess;
-use synod_processes::eventually;
-use synod_processes::metrics::Scrape;
-use synod_processes::process::ChildProcess;
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::console::ConsoleProcess;
+use synod_rigs::eventually;
+use synod_rigs::metrics::Scrape;
+use synod_rigs::process::ChildProcess;
 
-use super::deployment::ShopDeployment;
+use synod_rigs::shop::deployment::ShopDeployment;
 
 /// Returns the status, or `None` if the service has not responded.
 fn order(shop: &ShopDeployment, id: &str, card: &str) -> impl Future<Output = Option<u16>> + use<> {
@@ -32,7 +32,7 @@ async fn wait_until_delivered(shop: &ShopDeployment) {
         "SELECT (SELECT count(*) FROM synod.synod_step_intent) + (SELECT count(*) FROM synod.synod_outbox)";
     eventually("no intent or message remains", async || {
         let count: i64 = sqlx::query_scalar(count).fetch_one(&mut orders).await.unwrap();
-        (count == 0).then_some(())
+        count == 0
     })
     .await;
 }
@@ -65,7 +65,7 @@ async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
         ];
         eventually("the delivery is reported", async || {
             let step = &shop.cluster.cli(&get).await.1["steps"][0];
-            ([&step["name"], &step["phase"], &step["state"]] == ["payment", phase, state]).then_some(())
+            [&step["name"], &step["phase"], &step["state"]] == ["payment", phase, state]
         })
         .await;
     }

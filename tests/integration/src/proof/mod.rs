@@ -18,8 +18,8 @@ use synod::outbox::Admin;
 use synod::stores::postgres::{PostgresDatabase, PostgresOptions};
 use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
-use synod_processes::STEP_TIMEOUT;
-use synod_processes::process::{ChildProcess, command};
+use synod_rigs::STEP_TIMEOUT;
+use synod_rigs::process::{ChildProcess, command};
 use tokio::time::{Instant, sleep};
 
 use writers::{Outcomes, Writers};

@@ -1,8 +1,5 @@
 //! The web console in headless Chromium. Screenshots are saved in `target/tmp/console`.
 
-#[path = "../../../databases/tests/shop/deployment.rs"]
-#[expect(dead_code, reason = "other tests kill the services")]
-mod deployment;
 mod orders;
 mod shop;
 mod webdriver;
@@ -10,9 +7,9 @@ mod webdriver;
 use std::fs;
 
 use serde_json::json;
-use synod_processes::console::ConsoleUrl;
-use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, command};
+use synod_rigs::console::ConsoleUrl;
+use synod_rigs::eventually;
+use synod_rigs::process::{ChildProcess, command};
 
 use shop::{MARKUP, Shop};
 use webdriver::{Browser, ENTER, TAB};
@@ -65,10 +62,7 @@ async fn order_inventory_keeps_orders_flowing_in_its_console() {
     let url = ConsoleUrl::read(&mut example).await;
     for round in 1..=2 {
         let report = format!("round {round}: placed 14 of 16 orders");
-        eventually(&report, async || {
-            example.log_output().contains(&report).then_some(())
-        })
-        .await;
+        eventually(&report, async || example.log_output().contains(&report)).await;
     }
     assert!(example.log_output().matches("sent SIGKILL").count() >= 6);
     let client = reqwest::Client::builder().no_proxy().build().unwrap();

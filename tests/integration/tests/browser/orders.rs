@@ -6,13 +6,13 @@ use synod::TransactionOptions;
 use synod::outbox::{Admin, MessageFilter, MessageState};
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::cluster::Cluster;
-use synod_processes::console::ConsoleUrl;
-use synod_processes::process::{ChildProcess, Signal};
-use synod_processes::{STEP_TIMEOUT, eventually, eventually_within};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::console::ConsoleUrl;
+use synod_rigs::process::{ChildProcess, Signal};
+use synod_rigs::{STEP_TIMEOUT, eventually, eventually_within};
 
-use crate::deployment::ShopDeployment;
 use crate::webdriver::{Browser, ENTER};
+use synod_rigs::shop::deployment::ShopDeployment;
 
 struct Operator {
     browser: Browser,
@@ -182,7 +182,7 @@ async fn unshipped_order(operator: &Operator, shop: &mut ShopDeployment) {
         let remaining = sqlx::query("SELECT FROM synod.synod_outbox")
             .fetch_optional(&mut orders)
             .await;
-        remaining.unwrap().is_none().then_some(())
+        remaining.unwrap().is_none()
     })
     .await;
     operator.expect("#messages", &["shipping", "Delivered"]).await;
@@ -198,7 +198,7 @@ async fn voided_order(operator: &Operator, shop: &mut ShopDeployment) {
     tokio::spawn(order(shop, "A6").send());
     eventually("the order has reported its call", async || {
         let (_, listed) = shop.cluster.cli(&["txn", "list", "--label", "order=A6"]).await;
-        listed.to_string().contains(r#""kind":"call""#).then_some(())
+        listed.to_string().contains(r#""kind":"call""#)
     })
     .await;
     let orders = [("orders", 0), ("orders", 1)];
@@ -330,7 +330,7 @@ async fn start_console(shop: &ShopDeployment) -> (ChildProcess, ConsoleUrl) {
 
 async fn place_with_retries(shop: &ShopDeployment, id: &str) {
     eventually(&format!("order {id} is placed"), async || {
-        (place(shop, id).await < 300).then_some(())
+        place(shop, id).await < 300
     })
     .await;
 }

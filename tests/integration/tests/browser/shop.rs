@@ -9,9 +9,9 @@ use synod::stores::postgres::PostgresDatabase;
 use synod::stores::redb::RedbDatabase;
 use synod::{Attached, BoxError, Gtid, Participant, RetryOptions, Transaction};
 use synod_conformance::PrivateServer;
-use synod_processes::cluster::Cluster;
-use synod_processes::console::ConsoleUrl;
-use synod_processes::process::ChildProcess;
+use synod_rigs::cluster::Cluster;
+use synod_rigs::console::ConsoleUrl;
+use synod_rigs::process::ChildProcess;
 use tempfile::TempDir;
 
 /// Part of the names, labels and errors that the services supply. A page must show it as text.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
-use synod_processes::process::{ChildProcess, ReservedPort, command_in_path, find_in_path};
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::process::{ChildProcess, ReservedPort, command_in_path, find_in_path};
+use synod_rigs::{STEP_TIMEOUT, eventually};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 

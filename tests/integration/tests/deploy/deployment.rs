@@ -6,11 +6,11 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use serde_json::Value;
-use synod_processes::bank_service::BankService;
-use synod_processes::fixture::LogDirectory;
-use synod_processes::process::{ChildProcess, command, run};
-use synod_processes::proxy::Proxy;
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::bank_service::BankService;
+use synod_rigs::fixture::LogDirectory;
+use synod_rigs::process::{ChildProcess, command, run};
+use synod_rigs::proxy::Proxy;
+use synod_rigs::{STEP_TIMEOUT, eventually};
 
 use crate::manifests::{Probe, ReplicaSpec};
 use crate::network::Network;
@@ -117,7 +117,7 @@ impl Deployment {
     /// Waits until a running replica has logged `text`.
     pub(crate) async fn wait_for_log(&self, text: &str) {
         let has_logged = |process: &ChildProcess| process.log_output().contains(text);
-        eventually(text, async || self.running.values().any(has_logged).then_some(())).await;
+        eventually(text, async || self.running.values().any(has_logged)).await;
     }
 
     /// Returns the replicas' names, as clients in the same network list them.

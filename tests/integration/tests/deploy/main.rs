@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use synod_conformance::PrivateServer;
 use synod_integration::nginx_server;
-use synod_processes::eventually;
-use synod_processes::load::{TransferLoad, assert_none_lost};
-use synod_processes::process::{ReservedPort, Signal};
+use synod_rigs::eventually;
+use synod_rigs::load::{TransferLoad, assert_none_lost};
+use synod_rigs::process::{ReservedPort, Signal};
 use tokio::time::{Instant, sleep};
 
 use deployment::{Deployment, ORDINALS, PORT};
@@ -71,7 +71,7 @@ async fn survivor_of_a_lost_quorum_is_live_but_not_ready() {
         pods.take(ordinal).kill().await;
     }
     eventually("the survivor is not ready", async || {
-        (!pods.passes(survivor, Probe::Readiness).await).then_some(())
+        !pods.passes(survivor, Probe::Readiness).await
     })
     .await;
     let end = Instant::now() + OUTAGE;
@@ -211,7 +211,7 @@ async fn compose_file_starts_a_cluster_and_shares_its_console_behind_nginx() {
             .send()
             .await
             .unwrap();
-        page.text().await.unwrap().contains("Committed").then_some(())
+        page.text().await.unwrap().contains("Committed")
     })
     .await;
 }

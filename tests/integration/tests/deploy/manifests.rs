@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use synod_processes::process::{binary, run};
+use synod_rigs::process::{binary, run};
 use tokio::process::Command;
 use yaml_rust2::{Yaml, YamlLoader};
 

@@ -15,7 +15,7 @@ use std::process::Stdio;
 use serde_json::Value;
 use synod_integration::kafka_broker::KafkaBroker;
 use synod_integration::proof;
-use synod_processes::process::{ChildProcess, command};
+use synod_rigs::process::{ChildProcess, command};
 use tokio::task::block_in_place;
 
 struct ProofBroker(KafkaBroker);

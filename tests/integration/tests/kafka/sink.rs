@@ -235,11 +235,11 @@ async fn d15_clients_are_replaced_when_their_credentials_change() {
         tempfile::NamedTempFile::new().unwrap(),
     );
     std::fs::write(&password, "expired").unwrap();
-    let mut openssl = synod_processes::process::command_in_path("openssl");
+    let mut openssl = synod_rigs::process::command_in_path("openssl");
     openssl
         .args("req -x509 -newkey ed25519 -nodes -subj /CN=other -keyout - -out".split(' '))
         .arg(ca.path());
-    assert!(synod_processes::process::run(openssl).await.status.success());
+    assert!(synod_rigs::process::run(openssl).await.status.success());
     fixture
         .config
         .set("bootstrap.servers", BROKER.sasl_address())

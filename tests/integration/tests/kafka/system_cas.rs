@@ -4,7 +4,7 @@ use synod::outbox::{Admin, MessageFilter};
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_integration::kafka_broker::{PASSWORD, USER};
-use synod_processes::process::{ChildProcess, binary, command_in_path};
+use synod_rigs::process::{ChildProcess, binary, command_in_path};
 
 use crate::fixture::{BROKER, await_eq, create_topic};
 

@@ -14,7 +14,7 @@ use synod::steps::{Step, StepContext, Steps};
 use synod::stores::postgres::PostgresDatabase;
 use synod::{BoxError, Error, IncomingCall};
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 use crate::fixture::{Db, Shop, increment, insert, query};
 use crate::library::{Library as _, Session as _, Settings};

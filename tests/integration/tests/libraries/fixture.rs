@@ -8,7 +8,7 @@ use synod::resource::ResourceManager as _;
 use synod::testing::Coordinator;
 use synod::{Attached, BoxError, Participant, TransactionHandle};
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 use crate::library::{Library, Settings, Store};
 

@@ -2,5 +2,4 @@
 
 mod agent;
 mod propagation;
-mod receiver;
 mod shop;

@@ -21,7 +21,7 @@ use synod::outbox::{Consumer, Message, Outbox};
 use synod::stores::redb::RedbDatabase;
 use synod::testing::Coordinator;
 use synod::{IncomingCall, Participant};
-use synod_processes::eventually;
+use synod_rigs::eventually;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Response, Status};

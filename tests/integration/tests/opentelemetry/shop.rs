@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use opentelemetry_proto::tonic::trace::v1::Span;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use synod_conformance::PrivateServer;
-use synod_processes::process::{ChildProcess, Signal, command};
-use synod_processes::{STEP_TIMEOUT, wait_for_listener};
+use synod_rigs::process::{ChildProcess, Signal, command};
+use synod_rigs::{STEP_TIMEOUT, wait_for_listener};
 
-use crate::receiver::{CARD, Receiver, attribute, order};
+use synod_integration::trace_receiver::{CARD, Receiver, attribute, order};
 
 const PLACED: &str = "\
 orders server POST /orders

@@ -21,11 +21,11 @@ use synod::stores::postgres::PostgresDatabase;
 use synod::tls::Tls;
 use synod::{Attached, BoxError, Committed, Gtid, MessageId, Participant, RetryOptions, Transaction};
 use synod_conformance::PrivateServer;
-use synod_processes::certificates::{Certificates, OPERATOR, tls_dir};
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::console::ConsoleProcess;
-use synod_processes::fixture::LogDirectory;
-use synod_processes::process::{ChildProcess, ReservedPort, command};
+use synod_rigs::certificates::{Certificates, OPERATOR, tls_dir};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::console::ConsoleProcess;
+use synod_rigs::fixture::LogDirectory;
+use synod_rigs::process::{ChildProcess, ReservedPort, command};
 use tokio::net::TcpListener;
 
 use crate::server::Prometheus;

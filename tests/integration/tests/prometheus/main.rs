@@ -7,7 +7,7 @@ mod server;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use synod_processes::eventually;
+use synod_rigs::eventually;
 
 use deployment::{Deployment, UNKNOWN_SKU};
 use server::promtool;
@@ -31,7 +31,7 @@ async fn explain_a_slow_branch(shop: &Deployment) {
         // Few fast branches, so that few slow ones exceed 5% of them.
         tokio::time::sleep(Duration::from_millis(200)).await;
         let is_measured = !shop.prometheus.query(rate).await.is_empty();
-        (is_measured && shop.prometheus.alert(alert).await.is_none()).then_some(())
+        is_measured && shop.prometheus.alert(alert).await.is_none()
     })
     .await;
 
@@ -102,7 +102,7 @@ async fn explain_a_stopped_service(shop: &mut Deployment) {
     shop.start_inventory();
     committed.completed(Duration::from_secs(30)).await.unwrap();
     eventually("SynodServiceDown resolves", async || {
-        shop.prometheus.alert(alert).await.is_none().then_some(())
+        shop.prometheus.alert(alert).await.is_none()
     })
     .await;
 }

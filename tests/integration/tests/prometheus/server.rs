@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Stdio;
 
 use serde_json::{Value, json};
-use synod_processes::process::{ChildProcess, ReservedPort, command_in_path};
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::process::{ChildProcess, ReservedPort, command_in_path};
+use synod_rigs::{STEP_TIMEOUT, eventually};
 
 use crate::files;
 

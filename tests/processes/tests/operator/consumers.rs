@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use synod_processes::eventually;
-use synod_processes::message_service::{RECEIVER, TOPIC, start_message_services};
+use synod_rigs::eventually;
+use synod_rigs::message_service::{RECEIVER, TOPIC, start_message_services};
 use synod_snapshots::transcript;
 
 use super::{AUDIT_ARGS, fields, json_of, outbox, reject, rows_of, split_table, synod};
@@ -165,7 +165,7 @@ async fn wait_for_relay(service: &str, consumer: &str, has_relay: bool) {
         let status = json_of("status", service, &[]).await;
         let mut queues = status["queues"].as_array().unwrap().iter();
         let queue = queues.find(|queue| queue["consumer"] == consumer).unwrap();
-        (queue["relay"].is_string() == has_relay).then_some(())
+        queue["relay"].is_string() == has_relay
     })
     .await;
 }

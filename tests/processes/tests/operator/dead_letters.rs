@@ -1,8 +1,8 @@
 //! Poison messages, and the operator commands that requeue or discard them.
 
 use serde_json::{Value, json};
-use synod_processes::eventually;
-use synod_processes::message_service::{ATTEMPTS, MessageService, RECEIVER, start_message_services};
+use synod_rigs::eventually;
+use synod_rigs::message_service::{ATTEMPTS, MessageService, RECEIVER, start_message_services};
 use synod_snapshots::{Transcript, transcript};
 
 use super::{AUDIT_ARGS, json_of, outbox, reject, rows_of, split_table};

@@ -7,8 +7,8 @@ mod dead_letters;
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use synod_processes::message_service::start_message_services;
-use synod_processes::process::{Signal, command, run};
+use synod_rigs::message_service::start_message_services;
+use synod_rigs::process::{Signal, command, run};
 use synod_snapshots::{Transcript, transcript};
 
 /// Runs a subcommand of `synod outbox` or `synod inbox` and returns its exit code, stdout and stderr.

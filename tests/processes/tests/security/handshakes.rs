@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use rustls::ClientConnection;
 use synod_coordinator::connection_limit::raise_limit;
-use synod_processes::certificates::{Certificates, OPERATOR, tls_dir};
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::eventually;
-use synod_processes::fixture::{BankFixture, LogDirectory};
+use synod_rigs::certificates::{Certificates, OPERATOR, tls_dir};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::eventually;
+use synod_rigs::fixture::{BankFixture, LogDirectory};
 use tokio::io::{self, AsyncWriteExt as _};
 use tokio::net::TcpSocket;
 use tokio::task::JoinSet;
@@ -67,7 +67,7 @@ async fn clients_and_peers_are_served_beside_2000_stalled_handshakes() {
     let wait_for_closes = async |count| {
         let what = "the leader closes stalled connections";
         eventually(what, async || {
-            (attack.closed_count.load(Ordering::Relaxed) >= count).then_some(())
+            attack.closed_count.load(Ordering::Relaxed) >= count
         })
         .await;
     };

@@ -8,9 +8,9 @@ mod ownership;
 mod peers;
 mod rotation;
 
-use synod_processes::certificates::Certificates;
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::process::run;
+use synod_rigs::certificates::Certificates;
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::process::run;
 
 /// The certificates of a fixture's two services.
 const SERVICES: [&str; 2] = ["service/here", "service/there"];

@@ -2,10 +2,10 @@
 
 use std::process::Stdio;
 
-use synod_processes::STEP_TIMEOUT;
-use synod_processes::certificates::{OPERATOR, write_roles};
-use synod_processes::fixture::{BankFixture, LogDirectory};
-use synod_processes::process::{ChildProcess, run};
+use synod_rigs::STEP_TIMEOUT;
+use synod_rigs::certificates::{OPERATOR, write_roles};
+use synod_rigs::fixture::{BankFixture, LogDirectory};
+use synod_rigs::process::{ChildProcess, run};
 use synod_snapshots::transcript;
 use synod_tls::Tls;
 use tokio::process::Command;

@@ -1,12 +1,12 @@
 //! The ownership of databases, from an insecure cluster through its move to TLS.
 
-use synod_processes::bank::InspectRequest;
-use synod_processes::certificates::{Certificates, OPERATOR, identity, tls_dir};
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS};
-use synod_processes::{Failpoint, account, eventually};
 use synod_proto::ids::{RequestId, ResourceId};
 use synod_proto::session::{Rejection, SessionResponse};
+use synod_rigs::bank::InspectRequest;
+use synod_rigs::certificates::{Certificates, OPERATOR, identity, tls_dir};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::fixture::{BankFixture, LONG_DEADLINE_MS};
+use synod_rigs::{Failpoint, account, eventually};
 
 use super::client::{self, RawSession};
 use super::{SERVICES, assert_contains, cli, issue_all};

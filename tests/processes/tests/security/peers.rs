@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use synod::Participant;
-use synod_processes::certificates::{Certificates, OPERATOR, identity, replica_host, roles_file, tls_dir};
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::eventually;
-use synod_processes::fixture::LogDirectory;
-use synod_processes::process::{ChildProcess, ReservedPort, command};
+use synod_rigs::certificates::{Certificates, OPERATOR, identity, replica_host, roles_file, tls_dir};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::eventually;
+use synod_rigs::fixture::LogDirectory;
+use synod_rigs::process::{ChildProcess, ReservedPort, command};
 use synod_tls::Tls;
 use tokio::process::Command;
 

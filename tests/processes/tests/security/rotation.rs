@@ -7,14 +7,14 @@ use std::time::{Duration, SystemTime};
 
 use rustls::AlertDescription;
 use synod::Participant;
-use synod_processes::bank::Verdict;
-use synod_processes::bank_service::BankService;
-use synod_processes::certificates::{Certificates, OPERATOR, authority, replica_host, tls_dir};
-use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, LogDirectory};
-use synod_processes::ledger::{self, BankLedger};
-use synod_processes::load::{TransferLoad, account_of, assert_none_lost};
-use synod_processes::{Failpoint, eventually};
+use synod_rigs::bank::Verdict;
+use synod_rigs::bank_service::BankService;
+use synod_rigs::certificates::{Certificates, OPERATOR, authority, replica_host, tls_dir};
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::fixture::{BankFixture, LONG_DEADLINE_MS, LogDirectory};
+use synod_rigs::ledger::{self, BankLedger};
+use synod_rigs::load::{TransferLoad, account_of, assert_none_lost};
+use synod_rigs::{Failpoint, eventually};
 use synod_tls::Tls;
 use synod_tls::issue::KeyedCertificate;
 use tokio::time::sleep;
@@ -196,10 +196,7 @@ impl Deployment {
             swap_secret(&dir, &certificates.sign(name, hosts), &certificates.bundle);
         }
         eventually("every process has reloaded its files", async || {
-            reload_counts()
-                .zip(&before)
-                .all(|(now, before)| now > *before)
-                .then_some(())
+            reload_counts().zip(&before).all(|(now, before)| now > *before)
         })
         .await;
     }

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use synod::{Gtid, Participant, TransactionStatus};
-use synod_processes::bank::bank_client::BankClient;
-use synod_processes::bank::{InspectRequest, Verdict};
 use synod_proto::environment::WallClock;
 use synod_proto::v1;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
+use synod_rigs::bank::bank_client::BankClient;
+use synod_rigs::bank::{InspectRequest, Verdict};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 

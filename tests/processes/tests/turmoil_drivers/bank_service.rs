@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use synod::{BoxError, BranchTransaction, Error, Gtid, Participant, RetryOptions, Transaction};
 use synod_conformance::MemoryDisk as Disk;
-use synod_processes::bank::bank_client::BankClient;
-use synod_processes::bank::bank_server::BankServer;
-use synod_processes::bank::{MoveRequest, TransferRequest, TransferResponse};
-use synod_processes::bank_handler::{BankHandler, BankHost, record_in_redb, respond};
 use synod_proto::environment::WallClock;
+use synod_rigs::bank::bank_client::BankClient;
+use synod_rigs::bank::bank_server::BankServer;
+use synod_rigs::bank::{MoveRequest, TransferRequest, TransferResponse};
+use synod_rigs::bank_handler::{BankHandler, BankHost, record_in_redb, respond};
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint, Server};
 

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use synod_processes::bank::bank_client::BankClient;
-use synod_processes::bank::{TransferRequest, TransferResponse, Verdict};
+use synod_rigs::bank::bank_client::BankClient;
+use synod_rigs::bank::{TransferRequest, TransferResponse, Verdict};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::transport::Channel;

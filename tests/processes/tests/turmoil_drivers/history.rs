@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use synod::Gtid;
-use synod_processes::bank::Verdict;
-pub use synod_processes::{ACCOUNTS, TRANSFERS};
+use synod_rigs::bank::Verdict;
+pub use synod_rigs::{ACCOUNTS, TRANSFERS};
 
 /// Kept small, so that transfers contend for locks.
 pub const ACCOUNT_COUNT: usize = 5;

@@ -9,8 +9,8 @@ use synod::resource::{
 use synod::stores::redb::{RedbDatabase, RedbOptions, RedbTransaction};
 use synod::{BranchId, ClusterId};
 use synod_conformance::MemoryDisk as Disk;
-use synod_processes::bank_handler::open_accounts;
 use synod_proto::environment::WallClock;
+use synod_rigs::bank_handler::open_accounts;
 
 use crate::history::{ACCOUNT_COUNT, OPENING_BALANCE, account};
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use synod::resource::ResourceError;
 use synod::stores::redb::Snapshot;
 use synod::{Gtid, TransactionStatus};
-use synod_processes::bank::Verdict;
+use synod_rigs::bank::Verdict;
 
 use crate::history::{
     ACCOUNT_COUNT, ACCOUNTS, OPENING_BALANCE, TRANSFERS, TransferAttempt, TransferHistoryState, account,

@@ -11,9 +11,9 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use synod::{AbortKind, TransactionStatus};
 use synod_conformance::{MemoryDisk as Disk, PowerLoss};
-use synod_processes::bank::Verdict;
 use synod_proto::environment::WallClock;
 use synod_proto::ids::UnixMillis;
+use synod_rigs::bank::Verdict;
 use turmoil::{Builder, Sim};
 
 use crate::audit::{self, SharedAuditResult};

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use clap::Parser;
 use futures::FutureExt as _;
-use synod_processes::process::command;
+use synod_rigs::process::command;
 use synod_sdk_tests::{Adapter, Engine, Escape, World, deadlocks, lookups, rules};
 use tokio::process::Command;
 

@@ -12,7 +12,7 @@ use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
 use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
-use synod_processes::eventually_within;
+use synod_rigs::eventually_within;
 use synod_sdk_tests::Engine;
 use synod_sdk_tests::application::effects_table;
 use synod_sdk_tests::sql::Sql;
@@ -81,7 +81,7 @@ impl AgedDatabase {
             Engine::Postgres => {
                 let others = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
                 eventually_within(SETTLE_TIMEOUT, "all clients have left", async || {
-                    self.query(others).await.is_empty().then_some(())
+                    self.query(others).await.is_empty()
                 })
                 .await;
                 "SELECT sum(seq_tup_read) + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes) FROM pg_stat_user_tables"
@@ -143,7 +143,7 @@ async fn check(engine: Engine) {
     // A relay reads each blocked row once, to set it aside.
     let active = "SELECT sequence FROM synod_outbox WHERE id LIKE 'blocked%' AND NOT is_held LIMIT 64";
     eventually_within(SETTLE_TIMEOUT, "the blocked rows are held", async || {
-        (database.query(active).await.len() < 64).then_some(())
+        database.query(active).await.len() < 64
     })
     .await;
     agent.stop().await;

@@ -8,8 +8,8 @@ use synod::BoxError;
 use synod::resource::{FinishResult, ResourceError, ResourceManager as _, RetryAdvice};
 use synod::stores::mysql::MySqlDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
-use synod_processes::proxy::Proxy;
+use synod_rigs::eventually;
+use synod_rigs::proxy::Proxy;
 use tokio::time::{sleep, timeout};
 
 use super::{MySqlShop, SELL, connect, open, run};

@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use synod::stores::postgres::Isolation;
 use synod::{BoxError, IncomingCall, RetryOptions, TransactionOptions};
 use synod_conformance::PrivateServer;
-use synod_processes::STEP_TIMEOUT;
+use synod_rigs::STEP_TIMEOUT;
 use synod_sdk_tests::programs::poll_at_most;
 use tokio::time::timeout;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _};
 use synod::{BoxError, RetryOptions, http_status, is_retryable};
 use synod_conformance::PrivateServer;
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_rigs::{STEP_TIMEOUT, eventually};
 use tokio::sync::Barrier;
 use tokio::time::timeout;
 

@@ -10,7 +10,7 @@ use synod::steps::{Barrier, Step, StepContext, StepId, Steps};
 use synod::testing::{PublishedMessages, consume, run_due};
 use synod::{BoxError, Transaction};
 use synod_conformance::PrivateServer;
-use synod_processes::STEP_TIMEOUT;
+use synod_rigs::STEP_TIMEOUT;
 use tokio::time::timeout;
 
 use crate::fixture::{Shop, increment, insert, query};

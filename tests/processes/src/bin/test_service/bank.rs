@@ -3,10 +3,10 @@
 use std::pin::pin;
 
 use synod::{BoxError, BranchTransaction, Error, Transaction};
-use synod_processes::Failpoint;
-use synod_processes::bank::bank_client::BankClient;
-use synod_processes::bank::{MoveRequest, TransferRequest, TransferResponse};
-use synod_processes::bank_handler::{BankHandler, BankHost, record_in_redb, respond};
+use synod_rigs::Failpoint;
+use synod_rigs::bank::bank_client::BankClient;
+use synod_rigs::bank::{MoveRequest, TransferRequest, TransferResponse};
+use synod_rigs::bank_handler::{BankHandler, BankHost, record_in_redb, respond};
 use tonic::transport::Channel;
 
 use crate::failpoints::Failpoints;

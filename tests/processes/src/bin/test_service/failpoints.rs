@@ -10,7 +10,7 @@ use std::fmt::Display;
 use std::io::{BufRead as _, Write as _};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use synod_processes::Failpoint;
+use synod_rigs::Failpoint;
 use tokio::sync::{oneshot, watch};
 
 /// The failpoints of this process. Cheap to clone.

@@ -16,12 +16,12 @@ use synod::inbox::Inbox;
 use synod::outbox::{Consumer, Delivery, Message, Outbox, SendError, Sink};
 use synod::resource::ResourceError;
 use synod::stores::redb::{RedbDatabase, RedbTransaction};
-use synod_processes::Failpoint;
-use synod_processes::message_service::{
+use synod_rigs::Failpoint;
+use synod_rigs::message_service::{
     CRASH_TEXT, DELAYED_PREFIX, RECEIVED, RECEIVER, SENDER_HEADER, SENT, TOPIC, journal_key,
 };
-use synod_processes::messaging::messaging_server::{Messaging, MessagingServer};
-use synod_processes::messaging::{
+use synod_rigs::messaging::messaging_server::{Messaging, MessagingServer};
+use synod_rigs::messaging::{
     AcceptPoisonRequest, AcceptPoisonResponse, ReadRequest, ReadResponse, SendRequest, SendResponse,
 };
 use tonic::transport::Server;

@@ -9,7 +9,7 @@ use synod::resource::{
 };
 use synod::stores::redb::{RedbDatabase, RedbTransaction};
 use synod::{BranchId, ClusterId, Gtid};
-use synod_processes::Failpoint;
+use synod_rigs::Failpoint;
 use tokio::sync::oneshot;
 
 use crate::failpoints::Failpoints;

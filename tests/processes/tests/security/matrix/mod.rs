@@ -16,18 +16,16 @@ use futures::FutureExt as _;
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use rustls::{AlertDescription, ClientConfig};
-use synod_processes::certificates::{
-    Certificates, OPERATOR, ROLES, authority, identity, tls_dir, write_roles,
-};
-use synod_processes::cluster::Cluster;
-use synod_processes::eventually;
-use synod_processes::fixture::LogDirectory;
-use synod_processes::process::run;
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{RequestId, ResourceId, UnixMillis};
 use synod_proto::session::{Rejection, SessionRequest, SessionResponse};
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::{v1, wire};
+use synod_rigs::certificates::{Certificates, OPERATOR, ROLES, authority, identity, tls_dir, write_roles};
+use synod_rigs::cluster::Cluster;
+use synod_rigs::eventually;
+use synod_rigs::fixture::LogDirectory;
+use synod_rigs::process::run;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 

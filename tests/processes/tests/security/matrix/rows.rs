@@ -4,7 +4,6 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use prost::Message;
-use synod_processes::certificates::identity;
 use synod_proto::command::{Command, Decide, Proposal, RequiredLock};
 use synod_proto::database::{Database, DatabaseName};
 use synod_proto::history::{Blocker, DeliveryReport, EncodedReport, MessagePurpose, PublishedMessage};
@@ -16,6 +15,7 @@ use synod_proto::session::{AbortCause, AbortKind, BranchVote, Progress, SessionR
 use synod_proto::text::AuditInfo;
 use synod_proto::v1::resolve_request::Action;
 use synod_proto::{v1, wire};
+use synod_rigs::certificates::identity;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_reflection::pb::v1::ServerReflectionRequest;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
