@@ -214,8 +214,8 @@ mod tests {
     }
 
     /// A10: a checkpoint round-trips with any chunk size. A corrupt or truncated one is rejected.
-    #[test]
-    fn a10_checkpoint_round_trips_and_corruption_is_detected() {
+    #[test] // Covers A10.
+    fn checkpoint_round_trips_and_corruption_is_detected() {
         let machine = StateMachine::default();
         let bytes = encode(&cluster(), &machine).collect::<Vec<_>>().concat();
         for chunk_bytes in [1, 7, bytes.len()] {
@@ -234,8 +234,8 @@ mod tests {
     }
 
     /// A10: a corrupt format number is reported as corruption, not as an unknown version.
-    #[test]
-    fn a10_corrupt_format_number_is_not_an_unknown_version() {
+    #[test] // Covers A10.
+    fn corrupt_format_number_is_not_an_unknown_version() {
         let bytes = encode(&cluster(), &StateMachine::default())
             .collect::<Vec<_>>()
             .concat();

@@ -341,8 +341,8 @@ mod tests {
 
     /// A20: a client that never reads uses a bounded queue, and receives the reason for its session's
     /// closure.
-    #[tokio::test]
-    async fn a20_session_of_a_client_that_does_not_read_is_closed() {
+    #[tokio::test] // Covers A20.
+    async fn session_of_a_client_that_does_not_read_is_closed() {
         let mut sessions = SessionRegistry::default();
         let (sender, mut responses) = response_queue();
         let session = SessionId(1);
@@ -366,8 +366,8 @@ mod tests {
     }
 
     /// A20: a session's pending requests are bounded, and each response frees capacity.
-    #[test]
-    fn a20_pending_requests_are_bounded() {
+    #[test] // Covers A20.
+    fn pending_requests_are_bounded() {
         let mut sessions = SessionRegistry::default();
         let (sender, _responses) = response_queue();
         let session = SessionId(1);

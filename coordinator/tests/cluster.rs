@@ -48,8 +48,8 @@ fn requested() -> AbortCause {
 
 /// B8, T5, T6: the first proposal becomes the outcome, and every later proposal receives exactly that
 /// outcome.
-#[tokio::test]
-async fn b8_unary_calls_decide_once() {
+#[tokio::test] // Covers B8.
+async fn unary_calls_decide_once() {
     within(async {
         let (cluster, leader, mut client, cluster_id) = TestCluster::start_with_leader().await;
         let (_session, attached) = RawSession::attached(&mut client, resource(1)).await;
@@ -187,8 +187,8 @@ async fn a_session_decides_delivers_and_acknowledges() {
 }
 
 /// A5, T10: a follower responds to unary RPCs and sessions only with a redirect to the leader.
-#[tokio::test]
-async fn a5_followers_redirect_clients_to_the_leader() {
+#[tokio::test] // Covers A5.
+async fn followers_redirect_clients_to_the_leader() {
     within(async {
         let cluster = TestCluster::start().await;
         let (leader, followers, cluster_id) = cluster.roles().await;
@@ -244,8 +244,8 @@ async fn a5_followers_redirect_clients_to_the_leader() {
 }
 
 /// A4, B8: a new leader has the outcomes recorded under the old one, and resumes their delivery.
-#[tokio::test]
-async fn a4_killed_leader_is_replaced_without_losing_outcomes() {
+#[tokio::test] // Covers A4.
+async fn killed_leader_is_replaced_without_losing_outcomes() {
     within(async {
         let (mut cluster, first, mut client, cluster_id) = TestCluster::start_with_leader().await;
         let (mut session, _) = RawSession::attached(&mut client, resource(1)).await;

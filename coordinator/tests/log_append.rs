@@ -134,8 +134,8 @@ fn range_read_respects_its_limit_and_skips_gaps() {
 }
 
 /// L9: after a failed write, the log returns that error and no longer touches the disk.
-#[test]
-fn l9_every_call_after_a_failed_write_returns_the_first_error() {
+#[test] // Covers L9.
+fn every_call_after_a_failed_write_returns_the_first_error() {
     for failing in [0, 1] {
         let (disk, mut log) = create(segments_of(4));
         log.append(&one(1, "kept")).expect("appends");
@@ -161,8 +161,8 @@ fn l9_every_call_after_a_failed_write_returns_the_first_error() {
 }
 
 /// A11: the page cache still shows data that a failed sync lost. Recovery must make what it reports durable.
-#[test]
-fn a11_recovery_syncs_data_left_in_the_page_cache() {
+#[test] // Covers A11.
+fn recovery_syncs_data_left_in_the_page_cache() {
     let (disk, mut log) = create(segments_of(4));
     let batches = [one(1, "one"), batch(2, 0, 2, vec![accepted(2, 2, "two")])];
     log.append(&batches[0]).expect("appends");
@@ -178,8 +178,8 @@ fn a11_recovery_syncs_data_left_in_the_page_cache() {
 
 /// L9: a full disk is detected between batches and is not mistaken for a failed one. Reads continue, and
 /// writes resume once there is space, with or without a restart.
-#[test]
-fn l9_full_disk_is_detected_at_a_segment_boundary() {
+#[test] // Covers L9.
+fn full_disk_is_detected_at_a_segment_boundary() {
     let (disk, mut log) = create(segments_of(2));
     disk.limit(Some(2 * 3 * BLOCK as u64));
     let next = |slot| one(slot, "v");

@@ -61,8 +61,8 @@ fn readable(opened: &OpenedLog<MemoryDisk>) -> Vec<u64> {
 
 /// L8: segments are removed only below a durable checkpoint. The previous checkpoint and the log after it are
 /// retained.
-#[test]
-fn l8_log_is_compacted_up_to_the_previous_checkpoint() {
+#[test] // Covers L8.
+fn log_is_compacted_up_to_the_previous_checkpoint() {
     let disk = checkpointed();
     let segments = ["segment-0000000002.log", "segment-0000000003.log"];
     assert_eq!(files(&disk, "segment"), segments);
@@ -76,8 +76,8 @@ fn l8_log_is_compacted_up_to_the_previous_checkpoint() {
 
 /// L8: obsolete files are removed incrementally. After a crash at any step, recovery removes their remains
 /// without reading them.
-#[test]
-fn l8_crash_at_any_step_of_a_removal_loses_nothing() {
+#[test] // Covers L8.
+fn crash_at_any_step_of_a_removal_loses_nothing() {
     let mut step_count = 0;
     loop {
         let disk = checkpointed();
@@ -115,8 +115,8 @@ fn l8_crash_at_any_step_of_a_removal_loses_nothing() {
 
 /// A10: one corrupt checkpoint loses nothing, since its predecessor and the log yield the same state. If both
 /// are corrupt, the state must come from a peer.
-#[test]
-fn a10_corrupt_checkpoint_falls_back_to_its_predecessor() {
+#[test] // Covers A10.
+fn corrupt_checkpoint_falls_back_to_its_predecessor() {
     let disk = checkpointed();
     let names = files(&disk, "checkpoint");
     disk.flip(&names[1], 40, 3);
@@ -148,8 +148,8 @@ fn a10_corrupt_checkpoint_falls_back_to_its_predecessor() {
 }
 
 /// A checkpoint's name gives the log's first segment. If that segment is missing, its slots are lost.
-#[test]
-fn a10_lost_first_segment_is_not_mistaken_for_compaction() {
+#[test] // Covers A10.
+fn lost_first_segment_is_not_mistaken_for_compaction() {
     let disk = checkpointed();
     disk.remove("segment-0000000002.log").expect("the segment exists");
     let opened = open(&disk, segments_of(BLOCKS)).expect("opens");
@@ -158,8 +158,8 @@ fn a10_lost_first_segment_is_not_mistaken_for_compaction() {
 }
 
 /// The slots of a lost segment are still reported as lost, not empty, after the next checkpoint.
-#[test]
-fn a10_lost_segment_stays_lost_after_the_next_checkpoint() {
+#[test] // Covers A10.
+fn lost_segment_stays_lost_after_the_next_checkpoint() {
     let disk = checkpointed();
     append(&mut open(&disk, segments_of(BLOCKS)).expect("opens").log, 13..=17);
     disk.remove("segment-0000000003.log").expect("the segment exists");
@@ -172,8 +172,8 @@ fn a10_lost_segment_stays_lost_after_the_next_checkpoint() {
 
 /// An operator has deleted the checkpoints to free disk space. Regression test: recovery used to track each
 /// of their slots as lost, and slots start at 100,000,000,000 after a restore.
-#[test]
-fn a10_log_without_its_checkpoints_is_rejected() {
+#[test] // Covers A10.
+fn log_without_its_checkpoints_is_rejected() {
     let (disk, mut log) = create(segments_of(BLOCKS));
     append(&mut log, 30_000_001..=30_000_012);
     disk.remove("segment-0000000001.log").expect("the segment exists");
@@ -206,8 +206,8 @@ fn install_snapshot(log: &mut Log<MemoryDisk>, other: &mut Log<MemoryDisk>) -> S
 
 /// A replica without a readable checkpoint installs a snapshot older than its log's compaction point. The
 /// compacted slots stay compacted, and are never treated as empty.
-#[test]
-fn l8_installing_an_older_snapshot_keeps_the_compaction_point() {
+#[test] // Covers L8.
+fn installing_an_older_snapshot_keeps_the_compaction_point() {
     let disk = checkpointed();
     for name in files(&disk, "checkpoint") {
         disk.flip(&name, 40, 3);
@@ -228,8 +228,8 @@ fn l8_installing_an_older_snapshot_keeps_the_compaction_point() {
 
 /// A1, A15: another replica installs a snapshot chunk by chunk, together with its applied slot. Its log
 /// continues after that slot.
-#[test]
-fn a1_a15_snapshot_is_installed_completely() {
+#[test] // Covers A1, A15.
+fn snapshot_is_installed_completely() {
     let disk = checkpointed();
     let mut log = open(&disk, segments_of(BLOCKS)).expect("opens").log;
     let (other_disk, mut other) = create(segments_of(BLOCKS));

@@ -63,8 +63,8 @@ fn position_of(disk: &MemoryDisk, number: u64, text: &str) -> usize {
 
 /// L3: a lost batch affects no slot decided before the gap, and none above the highest slot accepted after
 /// it. Of the other slots, those without a later record are unreadable.
-#[test]
-fn l3_lost_batch_marks_every_slot_it_may_have_held_unreadable() {
+#[test] // Covers L3.
+fn lost_batch_marks_every_slot_it_may_have_held_unreadable() {
     let batches = four_batches();
     let disk = written(segments_of(8), &batches);
     disk.flip(&segment(1), 3 * BLOCK + 60, 3);
@@ -343,8 +343,8 @@ fn missing_segment_before_a_preallocated_one_is_rejected() {
 
 /// L3, A10: a segment is named only once it is complete. A short last segment was therefore truncated and may
 /// have lost synced batches and promises; it is never mistaken for a partially created one.
-#[test]
-fn l3_truncated_last_segment_is_never_treated_as_empty() {
+#[test] // Covers L3.
+fn truncated_last_segment_is_never_treated_as_empty() {
     let batches = four_batches();
     for (what, written_count) in [
         ("holds batches", 4),
@@ -379,8 +379,8 @@ fn l3_truncated_last_segment_is_never_treated_as_empty() {
 
 /// L3: a segment with a corrupt header and no batches is known to be empty only if just one header byte is
 /// wrong.
-#[test]
-fn l3_a_segment_without_its_header_is_not_known_to_be_empty() {
+#[test] // Covers L3.
+fn a_segment_without_its_header_is_not_known_to_be_empty() {
     let disk = written(segments_of(2), &four_batches()[..2]);
     let mut log = open(&disk, segments_of(2)).expect("opens").log;
     log.preallocate_next_segment().expect("the segment is created");
@@ -414,8 +414,8 @@ fn l3_a_segment_without_its_header_is_not_known_to_be_empty() {
 }
 
 /// L3: a preallocated segment proves that its predecessor held a batch, even if nothing else does.
-#[test]
-fn l3_preallocated_segment_proves_that_the_last_batch_was_synced() {
+#[test] // Covers L3.
+fn preallocated_segment_proves_that_the_last_batch_was_synced() {
     let disk = written(segments_of(1), &four_batches());
     let cut = disk.fork();
     cut.flip(&segment(4), BLOCK + 60, 1);

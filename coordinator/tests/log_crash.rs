@@ -96,8 +96,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
     /// L7: whatever a power failure leaves of the last writes, the log recovers every synced batch and
     /// fabricates nothing.
-    #[test]
-    fn l7_crash_loses_no_synced_batch_and_fabricates_none(
+    #[test] // Covers L7.
+    fn crash_loses_no_synced_batch_and_fabricates_none(
         blocks in 1u64..12,
         runs in proptest::collection::vec(process_run(), 1..6),
         seed in any::<u64>(),
@@ -213,8 +213,8 @@ fn log_creation_can_be_retried_after_a_crash() {
 /// L3, A10: crash at every step of creating the next segment, in advance or on demand, with any part of it
 /// persisted, and again during the following recovery. No synced data is lost, nothing is mistaken for
 /// corruption, and the log remains usable.
-#[test]
-fn l3_crash_at_any_step_of_segment_creation_loses_nothing() {
+#[test] // Covers L3.
+fn crash_at_any_step_of_segment_creation_loses_nothing() {
     let options = segments_of(2);
     let batches: Vec<WriteBatch> = (1..=2).map(|slot| one(slot, format!("value {slot}"))).collect();
     let third = one(3, "value 3");

@@ -173,8 +173,8 @@ fn another_cluster_or_replica_is_rejected() {
 
 /// L6: a different replica set has different quorums, so a directory keeps its initial members regardless of
 /// later configuration. They can be changed only in a directory that has never participated.
-#[test]
-fn l6_directory_keeps_its_initial_members() {
+#[test] // Covers L6.
+fn directory_keeps_its_initial_members() {
     let (_temporary, path) = temporary();
     drop(open(&path).expect("the directory is created"));
     let mut others = settings(&path);
@@ -219,8 +219,8 @@ fn directory_that_cannot_be_created_is_rejected() {
 }
 
 /// J4: a log without its identity indicates data loss, and is not reinitialized.
-#[test]
-fn j4_a_log_without_identity_is_rejected() {
+#[test] // Covers J4.
+fn a_log_without_identity_is_rejected() {
     let (_temporary, path) = temporary();
     drop(open(&path).expect("the directory is created"));
     fs::remove_file(path.join("identity")).expect("removed");

@@ -37,8 +37,8 @@ const GOLDEN: &[(usize, &str)] = &[
     ),
 ];
 
-#[test]
-fn j9_written_segment_matches_the_golden_bytes() {
+#[test] // Covers J9.
+fn written_segment_matches_the_golden_bytes() {
     let disk = written(segments_of(4), &golden_batches());
     let file = disk.contents(&segment(1)).expect("the segment exists");
     let mut expected = vec![0; 5 * BLOCK];
@@ -97,8 +97,8 @@ fn newer_format_is_rejected_and_left_unchanged() {
 }
 
 /// The next batch's sequence number would overflow, and recovery would then ignore that batch.
-#[test]
-fn a20_batch_with_the_highest_sequence_number_is_not_read() {
+#[test] // Covers A20.
+fn batch_with_the_highest_sequence_number_is_not_read() {
     let disk = written(segments_of(4), &golden_batches()[..1]);
     let mut header = hex::decode(GOLDEN[1].1).expect("hexadecimal")[..0xc6 - 4].to_vec();
     let salt = [&identity().incarnation.0[..], b"\x02test", &1_u64.to_le_bytes()].concat();

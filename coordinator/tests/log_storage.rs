@@ -316,8 +316,8 @@ async fn new_checkpoint_does_not_wait_for_verification() {
 }
 
 /// A18: once the old storage has stopped, its directory is unlocked and contains its last write.
-#[tokio::test]
-async fn a18_stopped_storage_releases_its_directory() {
+#[tokio::test] // Covers A18.
+async fn stopped_storage_releases_its_directory() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let path = temporary.path().join("data");
     let replica = ReplicaId(1);

@@ -24,8 +24,8 @@ use tonic_health::pb::health_client::HealthClient;
 
 /// J6, J8, A20, T5, T9, T11, T14: each kind of invalid input to a unary RPC has a specific status code and message.
 /// None changes the outcome table.
-#[tokio::test]
-async fn j8_invalid_calls_are_rejected_with_specific_errors() {
+#[tokio::test] // Covers J8.
+async fn invalid_calls_are_rejected_with_specific_errors() {
     within(async {
         let transcript = transcript!();
         let (cluster, leader, mut client, cluster_id) = TestCluster::start_with_leader().await;
@@ -91,8 +91,8 @@ async fn j8_invalid_calls_are_rejected_with_specific_errors() {
 /// T14: the outcome table's capacity is `max_outcomes`, and a commit that is waiting for a database
 /// counts as twenty outcomes. A full table temporarily rejects new transactions, and still serves those that
 /// it contains.
-#[tokio::test]
-async fn t14_outcome_table_has_the_configured_capacity() {
+#[tokio::test] // Covers T14.
+async fn outcome_table_has_the_configured_capacity() {
     within(async {
         let cluster = TestCluster::start_with(|settings| settings.max_outcomes = 21).await;
         let (leader, _, cluster_id) = cluster.roles().await;
@@ -118,8 +118,8 @@ async fn t14_outcome_table_has_the_configured_capacity() {
 
 /// J6, A20: a message over 1 MiB is rejected before decoding. The error gives the sizes, and other clients
 /// are unaffected.
-#[tokio::test]
-async fn j6_messages_over_a_mebibyte_are_rejected() {
+#[tokio::test] // Covers J6.
+async fn messages_over_a_mebibyte_are_rejected() {
     within(async {
         let (_cluster, _, mut client, cluster_id) = TestCluster::start_with_leader().await;
         let (mut other, _) = RawSession::attached(&mut client, resource(1)).await;
@@ -220,8 +220,8 @@ async fn malformed_request_does_not_close_its_session() {
 
 /// A20: a session's requests that await delivery are bounded. Beyond the limit the oldest are rejected, and
 /// responses free capacity.
-#[tokio::test]
-async fn a20_excess_delivery_waits_are_rejected() {
+#[tokio::test] // Covers A20.
+async fn excess_delivery_waits_are_rejected() {
     within(async {
         let (_cluster, _, mut client, cluster_id) = TestCluster::start_with_leader().await;
         let (mut session, _) = RawSession::attached(&mut client, resource(1)).await;

@@ -199,8 +199,8 @@ async fn call_fails_at_the_deadline() {
 }
 
 /// C3, *late work*: a request that arrives after its transaction has aborted does not run.
-#[tokio::test]
-async fn c3_late_work_is_rejected() {
+#[tokio::test] // Covers C3.
+async fn late_work_is_rejected() {
     let coordinator = TestCoordinator::start().await;
     let (initiator, service) = TestService::two(&coordinator).await;
     let channel = service.serve(adding(&service)).await;
@@ -240,8 +240,8 @@ async fn streaming_response_is_rejected() {
 }
 
 /// B3: no call can join a transaction once its commit request has been sent.
-#[tokio::test]
-async fn b3_a_call_after_the_commit_is_rejected() {
+#[tokio::test] // Covers B3.
+async fn a_call_after_the_commit_is_rejected() {
     let coordinator = TestCoordinator::start().await;
     let service = TestService::start(&coordinator).await;
     let calls = Arc::new(AtomicU32::new(0));

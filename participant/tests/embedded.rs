@@ -79,8 +79,8 @@ async fn two_files_commit_together() {
 
 /// T8, C9: the process that prepared a branch has exited, and the transaction is decided. The next process to
 /// open the file inquires about the outcome and finishes the branch.
-#[tokio::test]
-async fn c9_restarted_service_recovers_in_doubt_branches() {
+#[tokio::test] // Covers C9.
+async fn restarted_service_recovers_in_doubt_branches() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("accounts.redb");
     let coordinator = TestCoordinator::start().await;

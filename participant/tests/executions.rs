@@ -12,8 +12,8 @@ use tokio::sync::Notify;
 /// C13: the handler is cancelled when its caller disconnects, and even work that it has ended is not prepared,
 /// because the vote could not be delivered. T4: the caller received no response, so the transaction cannot
 /// commit.
-#[tokio::test]
-async fn c13_branch_is_not_prepared_after_caller_disconnects() {
+#[tokio::test] // Covers C13.
+async fn branch_is_not_prepared_after_caller_disconnects() {
     let coordinator = TestCoordinator::start().await;
     let service = TestService::start(&coordinator).await;
     let [begun, gone] = [(); 2].map(|()| Arc::new(Notify::new()));
@@ -52,8 +52,8 @@ impl Drop for NotifyOnDrop {
 
 /// T2, B18: a duplicated request is a second execution of the same call, and both prepare. The commit record
 /// names one; the other inquires about its outcome and is rolled back. The work is applied exactly once.
-#[tokio::test]
-async fn b18_duplicated_request_is_applied_exactly_once() {
+#[tokio::test] // Covers B18.
+async fn duplicated_request_is_applied_exactly_once() {
     let coordinator = TestCoordinator::start().await;
     let service = TestService::start(&coordinator).await;
     let channel = service.serve(adding(&service)).await;

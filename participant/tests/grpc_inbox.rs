@@ -195,8 +195,8 @@ fn malformed_address_or_name_is_rejected() {
 }
 
 /// T11: a wrong address or a missing handler costs no attempt, and the error names the address and the cause.
-#[tokio::test]
-async fn t11_misaddressed_messages_are_unavailable_and_not_applied() {
+#[tokio::test] // Covers T11.
+async fn misaddressed_messages_are_unavailable_and_not_applied() {
     let transcript = transcript!();
     let [absent, other, billing] = [(); 3].map(|()| ReservedPort::new());
     let store = memory();
@@ -225,8 +225,8 @@ async fn t11_misaddressed_messages_are_unavailable_and_not_applied() {
 }
 
 /// A20: a malformed request applies none of its messages, and does not affect its connection.
-#[tokio::test]
-async fn a20_malformed_request_is_rejected_as_a_whole() {
+#[tokio::test] // Covers A20.
+async fn malformed_request_is_rejected_as_a_whole() {
     let (port, store) = (ReservedPort::new(), memory());
     let _server = serve_inbox(&port, &store).await;
     let mut client = InboxClient::connect(port.url()).await.unwrap();
@@ -283,8 +283,8 @@ async fn concurrent_runs_share_requests_within_the_limits() {
 }
 
 /// H5: the parts of a run are applied in order, and an error counts the messages of all earlier parts.
-#[tokio::test]
-async fn h5_large_run_is_sent_in_parts_and_stops_at_the_first_failure() {
+#[tokio::test] // Covers H5.
+async fn large_run_is_sent_in_parts_and_stops_at_the_first_failure() {
     let (port, store) = (ReservedPort::new(), memory());
     let (_server, sink) = (serve_inbox(&port, &store).await, port.sink());
     let largest = |id| with_body(message("a", id), MAX_MESSAGE_BODY_BYTES);
@@ -314,8 +314,8 @@ async fn h5_large_run_is_sent_in_parts_and_stops_at_the_first_failure() {
 }
 
 /// Results that arrived before the crash stand. The same sink reaches the restarted server.
-#[tokio::test]
-async fn h9_crash_interrupts_only_the_runs_without_a_result() {
+#[tokio::test] // Covers H9.
+async fn crash_interrupts_only_the_runs_without_a_result() {
     let port = ReservedPort::new();
     let partial = ScriptedInbox::new(|_| respond([(0, Ok(()))]).chain(stream::pending()).boxed());
     let (server, sink) = (port.serve(partial.routes()), port.sink());
@@ -433,8 +433,8 @@ async fn running_handlers_respond_before_shutdown() {
 
 /// H6, J2: a consumer starts late, and then restarts repeatedly under load while its sender stays connected. Each
 /// message is applied exactly once, in the order of its key.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h6_consumer_shuts_down_under_load_with_sender_connected() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)] // Covers H6.
+async fn consumer_shuts_down_under_load_with_sender_connected() {
     const ROUND_COUNT: usize = 50;
     const KEY_COUNT: usize = 8;
     const RESTART_COUNT: usize = 4;

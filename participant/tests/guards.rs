@@ -458,8 +458,8 @@ async fn drop_during_prepare(services: &[TestService], future: impl Future) {
 
 /// C13, T7: the initiator's databases are prepared in parallel, and dropping the future cancels neither the
 /// prepares nor the commit.
-#[tokio::test]
-async fn c13_parallel_prepares_survive_a_dropped_commit() {
+#[tokio::test] // Covers C13.
+async fn parallel_prepares_survive_a_dropped_commit() {
     let shop = Shop::start().await;
     let (services, barrier) = pause_prepares(&shop).await;
     let txn = shop.participant.begin();
@@ -478,8 +478,8 @@ async fn c13_parallel_prepares_survive_a_dropped_commit() {
 
 /// C13: a handler's databases are prepared in parallel. If its caller disconnects meanwhile, the prepares
 /// complete, and the branches are rolled back when the transaction aborts.
-#[tokio::test]
-async fn c13_parallel_prepares_survive_a_disconnected_caller() {
+#[tokio::test] // Covers C13.
+async fn parallel_prepares_survive_a_disconnected_caller() {
     let shop = Shop::start().await;
     let (services, barrier) = pause_prepares(&shop).await;
     let txn = shop.participant.begin();
@@ -556,8 +556,8 @@ async fn place_order(
 }
 
 /// C13: work that is dropped at any await point votes to abort, and leaves no lock, branch or task behind.
-#[tokio::test]
-async fn c13_work_dropped_at_every_await_point_votes_to_abort() -> TestResult {
+#[tokio::test] // Covers C13.
+async fn work_dropped_at_every_await_point_votes_to_abort() -> TestResult {
     for mode in MODES {
         let shop = Shop::start().await;
         let server = shop.coordinator.participant().await?;
@@ -583,8 +583,8 @@ async fn c13_work_dropped_at_every_await_point_votes_to_abort() -> TestResult {
 }
 
 /// C13, T7: a dropped `Participant::transaction` aborts if its work was unfinished, and commits otherwise.
-#[tokio::test]
-async fn c13_retry_dropped_at_every_await_point_is_atomic() -> TestResult {
+#[tokio::test] // Covers C13.
+async fn retry_dropped_at_every_await_point_is_atomic() -> TestResult {
     for mode in MODES {
         let shop = Shop::start().await;
         let server = shop.coordinator.participant().await?;
@@ -678,8 +678,8 @@ async fn discarded_call_cannot_leave_work_in_a_shared_branch() -> TestResult {
 }
 
 /// B3: a handle that outlives its handler, or the start of the commit, adds no work and does not affect the outcome.
-#[tokio::test]
-async fn b3_begin_after_the_end_of_the_work_is_an_error() -> TestResult {
+#[tokio::test] // Covers B3.
+async fn begin_after_the_end_of_the_work_is_an_error() -> TestResult {
     for (role, mode) in cases() {
         let shop = Shop::start().await;
         let txn = shop.participant.begin();
@@ -708,8 +708,8 @@ async fn b3_begin_after_the_end_of_the_work_is_an_error() -> TestResult {
 }
 
 /// T14: an application that holds a transaction past its deadline does not hold the locks of its idle branches.
-#[tokio::test]
-async fn t14_idle_branches_are_rolled_back_at_the_deadline() -> TestResult {
+#[tokio::test] // Covers T14.
+async fn idle_branches_are_rolled_back_at_the_deadline() -> TestResult {
     let shop = Shop::start().await;
     let txn = shop
         .participant
@@ -767,8 +767,8 @@ async fn idle_branches_are_rolled_back_after_an_operators_abort() -> TestResult 
 // ---- the result of a commit ----
 
 /// T16: the initiator's databases show the changes when `commit` or `Participant::transaction` returns.
-#[tokio::test]
-async fn t16_initiator_reads_its_own_writes() -> TestResult {
+#[tokio::test] // Covers T16.
+async fn initiator_reads_its_own_writes() -> TestResult {
     let shop = Shop::start().await;
     let options = TransactionOptions::default().visibility_timeout(Duration::from_secs(60));
     let work = async |txn: &TransactionHandle| {
@@ -794,8 +794,8 @@ async fn t16_initiator_reads_its_own_writes() -> TestResult {
 
 /// T16: after the decision, a database that hangs does not fail the commit, which reports that the changes are
 /// not visible yet. That includes the database of another service.
-#[tokio::test]
-async fn t16_commit_succeeds_although_a_database_hangs() -> TestResult {
+#[tokio::test] // Covers T16.
+async fn commit_succeeds_although_a_database_hangs() -> TestResult {
     let shop = Shop::start().await;
     let remote = TestService::with(shop.coordinator.participant().await?, MemoryStore::default()).await;
     let default = TransactionOptions::default();
@@ -837,8 +837,8 @@ fn disconnected() -> Participant {
 }
 
 /// T5: work without a branch, a call or a lock returns its result without involving the coordinator.
-#[tokio::test]
-async fn t5_trivial_work_leaves_no_log_entry() -> TestResult {
+#[tokio::test] // Covers T5.
+async fn trivial_work_leaves_no_log_entry() -> TestResult {
     let shop = Shop::start().await;
     for participant in [&shop.participant, &disconnected()] {
         let options = RetryOptions::default();
@@ -865,8 +865,8 @@ async fn t5_trivial_work_leaves_no_log_entry() -> TestResult {
 }
 
 /// T5: work that ignores a failed `begin` or call, or that requires a lock, does not succeed as trivial work.
-#[tokio::test]
-async fn t5_failed_begin_or_required_lock_is_not_trivial() -> TestResult {
+#[tokio::test] // Covers T5.
+async fn failed_begin_or_required_lock_is_not_trivial() -> TestResult {
     let participant = disconnected();
     let db = attach(&participant).await;
     for is_call in [false, true] {

@@ -233,8 +233,8 @@ async fn assert_problem(response: reqwest::Response, status: u16, expected: &str
 
 // ---- commits ----
 
-#[tokio::test]
-async fn t2_t3_direct_and_nested_calls_commit_and_abort_atomically() {
+#[tokio::test] // Covers T2, T3.
+async fn direct_and_nested_calls_commit_and_abort_atomically() {
     let fixture = Fixture::start().await;
     let leaf = Service::start(&fixture.coordinator).await;
     let leaf_address = serve(leaf.routes(Router::new())).await;
@@ -333,8 +333,8 @@ async fn layer_can_be_applied_twice_and_around_middleware_that_changes_the_body_
 
 // ---- calls that prevent the commit ----
 
-#[tokio::test]
-async fn t4_any_status_but_2xx_prevents_the_commit_whatever_it_votes() {
+#[tokio::test] // Covers T4.
+async fn any_status_but_2xx_prevents_the_commit_whatever_it_votes() {
     let fixture = Fixture::start().await;
     let forge = async |request: Request, next: Next| {
         let status: StatusCode = request.uri().query().unwrap().parse().unwrap();
@@ -364,8 +364,8 @@ async fn t4_any_status_but_2xx_prevents_the_commit_whatever_it_votes() {
     fixture.assert_committed_without_callee(&committed).await;
 }
 
-#[tokio::test]
-async fn t4_missing_or_malformed_vote_prevents_the_commit() {
+#[tokio::test] // Covers T4.
+async fn missing_or_malformed_vote_prevents_the_commit() {
     let fixture = Fixture::start().await;
     let tamper = async |request: Request, next: Next| {
         let fault = request.uri().query().map(str::to_owned);
@@ -397,8 +397,8 @@ async fn t4_missing_or_malformed_vote_prevents_the_commit() {
     fixture.assert_committed_without_callee(&committed).await;
 }
 
-#[tokio::test]
-async fn t4_cached_vote_of_another_call_or_transaction_prevents_the_commit() {
+#[tokio::test] // Covers T4.
+async fn cached_vote_of_another_call_or_transaction_prevents_the_commit() {
     let fixture = Fixture::start().await;
     let cache = Arc::new(tokio::sync::OnceCell::<HeaderMap>::new());
     let replay = move |request: Request, next: Next| {
@@ -425,8 +425,8 @@ async fn t4_cached_vote_of_another_call_or_transaction_prevents_the_commit() {
     fixture.assert_committed_without_callee(&[committed]).await;
 }
 
-#[tokio::test]
-async fn t4_followed_redirect_prevents_the_commit() {
+#[tokio::test] // Covers T4.
+async fn followed_redirect_prevents_the_commit() {
     let fixture = Fixture::start().await;
     let redirect =
         async |Path(status): Path<u16>| (StatusCode::from_u16(status).unwrap(), [(LOCATION, "/write")]);
@@ -486,8 +486,8 @@ async fn serve_incomplete_responses(callee: &Service) -> String {
     serve(callee.routes(Router::new()).layer(from_fn(interrupt))).await
 }
 
-#[tokio::test]
-async fn t4_timeout_truncated_body_or_unsent_request_prevents_the_commit() {
+#[tokio::test] // Covers T4.
+async fn timeout_truncated_body_or_unsent_request_prevents_the_commit() {
     let fixture = Fixture::start().await;
     let address = serve_incomplete_responses(&fixture.callee).await;
     let timeout = Duration::from_millis(300);
@@ -527,8 +527,8 @@ async fn t4_timeout_truncated_body_or_unsent_request_prevents_the_commit() {
     fixture.assert_committed_without_callee(&committed).await;
 }
 
-#[tokio::test]
-async fn t4_call_ends_at_the_deadline() {
+#[tokio::test] // Covers T4.
+async fn call_ends_at_the_deadline() {
     let fixture = Fixture::start().await;
     let address = serve_incomplete_responses(&fixture.callee).await;
     let options = TransactionOptions::default().deadline(Duration::from_millis(500));
@@ -550,8 +550,8 @@ async fn t4_call_ends_at_the_deadline() {
     fixture.assert_committed_without_callee(&[]).await;
 }
 
-#[tokio::test]
-async fn t4_layer_replaces_the_response_of_a_handler_that_cannot_commit() {
+#[tokio::test] // Covers T4.
+async fn layer_replaces_the_response_of_a_handler_that_cannot_commit() {
     async fn panic_after_write(database: State<Database>, txn: IncomingCall) {
         write_handler(database, txn).await.unwrap();
         panic!("a bug");

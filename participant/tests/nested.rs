@@ -26,8 +26,8 @@ pub(crate) fn forwarding(service: &TestService, next: &Channel, swallows_failure
 }
 
 /// T3: nested votes propagate with the response, and the initiator's commit names all of them.
-#[tokio::test]
-async fn t3_nested_votes_propagate_to_the_initiator() {
+#[tokio::test] // Covers T3.
+async fn nested_votes_propagate_to_the_initiator() {
     let coordinator = TestCoordinator::start().await;
     let initiator = TestService::start(&coordinator).await;
     let (front, back) = TestService::two(&coordinator).await;

@@ -150,8 +150,8 @@ async fn operation_count(options: RedbOptions) -> u64 {
 
 /// Failure modes B12, B17, C1, C4, F2, F3, F5; rules T8, L8. Power is lost at each disk operation in turn,
 /// and none, all, a subset, or only some sectors of the unsynced writes survive.
-#[tokio::test]
-async fn b12_b17_c1_c4_f2_f3_f5_power_loss_at_every_operation_of_the_disk() {
+#[tokio::test] // Covers B12, B17, C1, C4, F2, F3, F5.
+async fn power_loss_at_every_operation_of_the_disk() {
     for quick_repair in [true, false] {
         let options = || options().quick_repair(quick_repair);
         let operations = operation_count(options()).await;
@@ -188,8 +188,8 @@ async fn b12_b17_c1_c4_f2_f3_f5_power_loss_at_every_operation_of_the_disk() {
 
 /// Failure modes F4, C12: after a failed write, every call from any task returns an error until the store has
 /// been reopened from disk.
-#[tokio::test]
-async fn c12_f4_failed_write_disables_the_store_until_reopen() {
+#[tokio::test] // Covers C12, F4.
+async fn failed_write_disables_the_store_until_reopen() {
     let operations = operation_count(options()).await;
     for operation in 1..=operations {
         let disk = formatted();
@@ -248,8 +248,8 @@ async fn store_resumes_when_disk_space_is_freed() {
 /// Failure mode A11: after a failed sync, the page cache can show data that is not on disk. The state that a
 /// reopened store reports must survive the next power loss, because votes and acknowledgements may depend on
 /// it.
-#[tokio::test]
-async fn a11_state_after_reopen_survives_power_loss() {
+#[tokio::test] // Covers A11.
+async fn state_after_reopen_survives_power_loss() {
     for quick_repair in [true, false] {
         let options = || options().quick_repair(quick_repair);
         let operations = operation_count(options()).await;

@@ -6,8 +6,8 @@ use synod::resource::{BranchState, FinishResult, PrepareResult, ResourceError, R
 /// Failure mode F1: redb has a single writer, so neither an active nor an in-doubt branch may hold it. While
 /// both exist, other branches can write, prepare, commit, abort and read. Only the rows of those two are
 /// locked.
-#[tokio::test]
-async fn f1_in_doubt_branch_blocks_only_its_own_rows() {
+#[tokio::test] // Covers F1.
+async fn in_doubt_branch_blocks_only_its_own_rows() {
     let store = store().await;
     let working = context(branch(2));
     prepare_put(&store, branch(1), "t", "in doubt", "1").await;
@@ -53,8 +53,8 @@ async fn f1_in_doubt_branch_blocks_only_its_own_rows() {
 /// Failure mode C6: the first of several concurrent calls inserts the branch's marker atomically, without a
 /// separate lookup. Aborts that race with a prepare of the same branch therefore finish without deadlock and
 /// agree on its state.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c6_aborts_racing_with_prepare_agree() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)] // Covers C6.
+async fn aborts_racing_with_prepare_agree() {
     let store = store().await;
     let mut prepared_count = 0;
     for number in 1..=100 {

@@ -235,8 +235,8 @@ async fn deadlock_aborts_one_victim() {
 
 /// T2: a request duplicated in transit runs into the locks of its first execution. This is not an application
 /// bug, and retrying in a new transaction succeeds because those locks are then released.
-#[tokio::test]
-async fn t2_duplicate_call_blocked_by_its_own_locks_is_retryable() {
+#[tokio::test] // Covers T2.
+async fn duplicate_call_blocked_by_its_own_locks_is_retryable() {
     let store = store().await;
     let first = context(branch_of(1, 1));
     let mut one = store.begin(&first).await.unwrap();
@@ -254,8 +254,8 @@ async fn t2_duplicate_call_blocked_by_its_own_locks_is_retryable() {
 
 /// Failure mode C15: a conflict between two branches of one transaction fails immediately, whether the first
 /// is active or prepared.
-#[tokio::test]
-async fn c15_branches_of_one_transaction_do_not_wait_for_each_other() {
+#[tokio::test] // Covers C15.
+async fn branches_of_one_transaction_do_not_wait_for_each_other() {
     let store = store().await;
     let first = context(branch_of(1, 1));
     let mut one = store.begin(&first).await.unwrap();
@@ -287,8 +287,8 @@ async fn c15_branches_of_one_transaction_do_not_wait_for_each_other() {
 
 /// Failure mode C16: other transactions depend on a lock, so a branch that only took locks votes to commit
 /// and keeps them.
-#[tokio::test]
-async fn c16_t15_a_locking_read_is_not_read_only() {
+#[tokio::test] // Covers C16, T15.
+async fn a_locking_read_is_not_read_only() {
     let store = store().await;
     let reader = context(branch(1));
     let mut tx = store.begin(&reader).await.unwrap();
@@ -304,8 +304,8 @@ async fn c16_t15_a_locking_read_is_not_read_only() {
 
 /// Cancelled waiters leave the queue. A waiter that is cancelled just after being granted the lock loses
 /// neither the lock nor its wakeup (A19).
-#[tokio::test]
-async fn a19_cancelled_waits_leave_no_state() {
+#[tokio::test] // Covers A19.
+async fn cancelled_waits_leave_no_state() {
     let store = store().await;
     prepare_put(&store, branch(1), "t", "k", "1").await;
     let mut cancelled = store.begin_local().unwrap();

@@ -44,8 +44,8 @@ async fn second_open_is_rejected_with_the_path() {
 }
 
 /// Failure mode C14: an unusable database is rejected when it is opened, not at the first transaction.
-#[tokio::test]
-async fn c14_invalid_file_is_rejected_and_left_unchanged() {
+#[tokio::test] // Covers C14.
+async fn invalid_file_is_rejected_and_left_unchanged() {
     let directory = TempDir::new().unwrap();
     let missing = directory.path().join("missing/store.redb");
     assert!(matches!(
@@ -241,8 +241,8 @@ async fn a_table_of_other_types_is_rejected() {
 }
 
 /// Failure mode C8: an oversized value is rejected before anything is written, and is never truncated.
-#[tokio::test]
-async fn c8_limits_are_errors_and_roll_back() {
+#[tokio::test] // Covers C8.
+async fn limits_are_errors_and_roll_back() {
     let store = store().await;
     let begin = || store.begin_local().unwrap();
     let too_large = |result: Result<(), ResourceError>, max: usize| {

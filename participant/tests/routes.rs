@@ -161,8 +161,8 @@ impl Fixture {
     }
 }
 
-#[tokio::test]
-async fn t26_overlap_replaces_the_error_of_the_work() {
+#[tokio::test] // Covers T26.
+async fn overlap_replaces_the_error_of_the_work() {
     let fixture = Fixture::start().await;
     let error = fixture
         .order(&["join/reserve=washer", "lookup/read=washer"])
@@ -188,8 +188,8 @@ async fn t26_overlap_replaces_the_error_of_the_work() {
     );
 }
 
-#[tokio::test]
-async fn t15_routes_serve_requests_without_a_transaction_as_declared() {
+#[tokio::test] // Covers T15.
+async fn routes_serve_requests_without_a_transaction_as_declared() {
     let fixture = Fixture::start().await;
     for (request, status) in [
         (fixture.post("join/reserve=nut"), 400),
@@ -231,8 +231,8 @@ async fn redirect_commits_only_a_transaction_that_the_route_has_begun() {
     assert_eq!(["bolt", "nut"].map(|sku| fixture.inventory.reserved(sku)), [1, 0]);
 }
 
-#[tokio::test]
-async fn t26_grpc_methods_have_the_same_modes_and_checks() {
+#[tokio::test] // Covers T26.
+async fn grpc_methods_have_the_same_modes_and_checks() {
     let fixture = Fixture::start().await;
     let method = transactional(fixture.inventory.clone(), async |txn, inventory, request| {
         Ok(item(&inventory.run(&txn, &request.name).await?, 0))
@@ -263,8 +263,8 @@ async fn t26_grpc_methods_have_the_same_modes_and_checks() {
     assert!(matches!(txn.commit().await, Err(Error::Overlap(_))));
 }
 
-#[tokio::test]
-async fn t4_refusal_keeps_its_response_and_prevents_the_commit() {
+#[tokio::test] // Covers T4.
+async fn refusal_keeps_its_response_and_prevents_the_commit() {
     let fixture = Fixture::start().await;
     let txn = fixture.caller.begin();
     let response = txn.send(fixture.post("join/reserve=bolt,refuse")).await.unwrap();
@@ -274,8 +274,8 @@ async fn t4_refusal_keeps_its_response_and_prevents_the_commit() {
     assert_eq!(fixture.inventory.database.lock_counts(), (0, 0));
 }
 
-#[tokio::test]
-async fn t27_hooks_run_only_after_their_own_execution_has_committed() {
+#[tokio::test] // Covers T27.
+async fn hooks_run_only_after_their_own_execution_has_committed() {
     let fixture = Fixture::start().await;
     let hook_reads = &fixture.inventory.hook_reads;
     fixture
@@ -312,8 +312,8 @@ async fn t27_hooks_run_only_after_their_own_execution_has_committed() {
     assert_eq!(*hook_reads.lock().unwrap(), [1, 3]);
 }
 
-#[tokio::test]
-async fn t27_call_fails_before_its_prepare_at_the_limit_of_hooks() {
+#[tokio::test] // Covers T27.
+async fn call_fails_before_its_prepare_at_the_limit_of_hooks() {
     let fixture = Fixture::start().await;
     let options = TransactionOptions::default().deadline(Duration::from_mins(5));
     let mut undecided = Vec::new();

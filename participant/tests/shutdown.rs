@@ -81,8 +81,8 @@ async fn commit_that_is_preparing_completes_during_a_shutdown() {
     committing.await.unwrap().unwrap();
 }
 
-#[tokio::test]
-async fn t8_after_its_timeout_a_shutdown_names_the_prepared_branches_and_prepares_no_more() {
+#[tokio::test] // Covers T8.
+async fn after_its_timeout_a_shutdown_names_the_prepared_branches_and_prepares_no_more() {
     let (logs, _guard) = LogCapture::start();
     let coordinator = Coordinator::start().await.unwrap();
     let stock = start(&coordinator, Duration::from_millis(50)).await;

@@ -186,8 +186,8 @@ async fn a_dropped_commit_future_still_commits() {
 
 /// T7: a commit request without a response is in doubt, never aborted. `resolve` returns the recorded outcome
 /// (B8, B16).
-#[tokio::test]
-async fn b16_commit_without_response_is_in_doubt_and_resolves() {
+#[tokio::test] // Covers B16.
+async fn commit_without_response_is_in_doubt_and_resolves() {
     let coordinator = TestCoordinator::start().await;
     let orders = TestService::with_outcome_timeout(&coordinator, Duration::from_millis(300)).await;
     let txn = orders.participant.begin();

@@ -327,8 +327,8 @@ fn patched(name: &str, at: usize, bytes: &[u8]) -> Bytes {
 
 /// Input that no encoder produces is rejected with a specific error (A20), including a lease without an
 /// expiry (I13).
-#[test]
-fn i13_invalid_commands_are_rejected_with_specific_errors() {
+#[test] // Covers I13.
+fn invalid_commands_are_rejected_with_specific_errors() {
     let decode = |bytes: Bytes| Command::decode(&bytes).expect_err("rejected");
     let unknown = |what, tag| CommandError::Unknown { what, tag };
     let limit = |what, max| CommandError::Limit { what, max };

@@ -122,8 +122,8 @@ fn instants_saturate() {
     assert_eq!(UnixMillis(5).minus(6), UnixMillis(0));
 }
 
-#[test]
-fn t17_gtid_carries_the_sequence_and_the_tag_of_its_initiator() {
+#[test] // Covers T17.
+fn gtid_carries_the_sequence_and_the_tag_of_its_initiator() {
     let instance: synod_proto::ids::InstanceId = "00000000-0000-0000-0000-0000a1b2c3d4".parse().unwrap();
     let gtid = Gtid::for_initiator(UnixMillis(1_645_557_742_000), instance.tag(), 0xf123, u32::MAX);
     assert_eq!(gtid.to_string(), "017f22e2-79b0-7123-bfff-ffffa1b2c3d4");

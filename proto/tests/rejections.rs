@@ -114,8 +114,8 @@ fn request_with_missing_fields_is_rejected() {
 }
 
 /// J9: a build from before 0.1.0 encodes votes and commit records differently.
-#[test]
-fn j9_client_without_api_version_cannot_attach() {
+#[test] // Covers J9.
+fn client_without_api_version_cannot_attach() {
     assert_eq!(
         rejected(WireRequest::Attach(v1::Attach::default())),
         malformed("Attach.api_version", MalformedReason::Unversioned)

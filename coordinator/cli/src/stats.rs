@@ -89,8 +89,8 @@ mod tests {
     use super::*;
 
     /// J10: slow transactions are not omitted.
-    #[test]
-    fn j10_latencies_are_counted_by_start_time() {
+    #[test] // Covers J10.
+    fn latencies_are_counted_by_start_time() {
         let since = Instant::now() + Duration::from_secs(1);
         let at = |ms| since + Duration::from_millis(ms);
         let mut collector = StatsCollector::new(since);

@@ -212,8 +212,8 @@ async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
 }
 
 /// J3, J4, L10: each startup error has its own exit code and an actionable message, and creates nothing.
-#[tokio::test]
-async fn j3_startup_errors_have_distinct_codes_and_messages() {
+#[tokio::test] // Covers J3.
+async fn startup_errors_have_distinct_codes_and_messages() {
     let shell = Shell::recording(transcript!());
     let peers = [1, 2, 3]
         .map(|id| format!("--peer={id}=127.0.0.1:741{id}"))
@@ -305,8 +305,8 @@ async fn dev_rejects_invalid_directories_and_ports() {
 
 /// J4: a misspelled key is rejected with its line number. `config/tests.rs` covers the other validation
 /// rules.
-#[tokio::test]
-async fn j4_config_file_is_loaded_or_rejected_with_a_line_number() {
+#[tokio::test] // Covers J4.
+async fn config_file_is_loaded_or_rejected_with_a_line_number() {
     let shell = Shell::recording(transcript!());
     let file = shell.path("synod.toml");
     let good = "cluster = \"orders\"\nreplica = 1\ndata = \"data\"\nlisten = \"127.0.0.1:0\"\nlog = \"warn\"\n\n[peers]\n1 = \"127.0.0.1:7421\"\n";

@@ -30,8 +30,8 @@ fn copy_of(name: &str, to: &Path) -> PathBuf {
     to
 }
 
-#[tokio::test]
-async fn j9_a_data_directory_of_format_2_is_read() {
+#[tokio::test] // Covers J9.
+async fn a_data_directory_of_format_2_is_read() {
     let temporary = directory();
     let data = copy_of("directory-2", temporary.path());
     let data = data.to_str().expect("UTF-8");
@@ -62,8 +62,8 @@ async fn j9_a_data_directory_of_format_2_is_read() {
 }
 
 /// Builds before 0.1.0 wrote format 1. A checkpoint has the format of a backup.
-#[tokio::test]
-async fn j9_a_data_directory_or_backup_of_format_1_is_rejected() {
+#[tokio::test] // Covers J9.
+async fn a_data_directory_or_backup_of_format_1_is_rejected() {
     let temporary = directory();
     let (old, new) = (
         copy_of("directory-1", temporary.path()),

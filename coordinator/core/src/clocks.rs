@@ -303,8 +303,8 @@ mod tests {
 
     /// T14: the wall clock may advance by the elapsed time plus 25%, because the monotonic clock may be that
     /// slow.
-    #[test]
-    fn t14_transient_clock_jump_is_ignored() {
+    #[test] // Covers T14.
+    fn transient_clock_jump_is_ignored() {
         let mut clock = SteadyClock::new(after(0, 0));
         assert_eq!(clock.read(after(10, 0), BEGAN), after(10, 0));
         for seconds in 11..=14 {
@@ -322,8 +322,8 @@ mod tests {
 
     /// T14: a clock that started behind may jump to the log time. A clock that stays ahead is eventually
     /// trusted.
-    #[test]
-    fn t14_clock_jump_is_trusted_after_an_hour_or_up_to_log_time() {
+    #[test] // Covers T14.
+    fn clock_jump_is_trusted_after_an_hour_or_up_to_log_time() {
         let mut clock = SteadyClock::new(after(0, 0));
         let reached = BEGAN.plus(DAY_MS);
         assert_eq!(clock.read(after(1, DAY_MS - 1_000), reached).wall, reached);
@@ -336,8 +336,8 @@ mod tests {
     }
 
     /// T14: a clock may be at most one week ahead of the log. A log time in 1970 does not constrain clocks.
-    #[test]
-    fn t14_clocks_far_ahead_of_the_log_are_not_plausible() {
+    #[test] // Covers T14.
+    fn clocks_far_ahead_of_the_log_are_not_plausible() {
         assert!(is_plausible(BEGAN.plus(MAX_JUMP_MS), BEGAN));
         assert!(!is_plausible(BEGAN.plus(MAX_JUMP_MS + 1), BEGAN));
         assert!(is_plausible(BEGAN, UnixMillis(5)));

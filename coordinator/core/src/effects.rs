@@ -616,8 +616,8 @@ mod tests {
     }
 
     /// L3: a gap is not skipped, and an unreadable slot is not reported as empty.
-    #[test]
-    fn l3_fetch_returns_only_contiguous_slots() {
+    #[test] // Covers L3.
+    fn fetch_returns_only_contiguous_slots() {
         assert_eq!(contiguous_values(&[3, 4, 6]), Some(vec![3, 4]));
         assert_eq!(contiguous_values(&[4]), None);
         assert_eq!(contiguous_values(&[]), None);

@@ -181,8 +181,8 @@ async fn single_replica_elects_itself_and_shuts_down_gracefully() {
 
 /// L9: on a full disk the replica stays up, becomes read-only and reports it. It acknowledges nothing that it
 /// cannot write, and resumes once space is available.
-#[tokio::test]
-async fn l9_full_disk_makes_the_replica_read_only_until_space_is_freed() {
+#[tokio::test] // Covers L9.
+async fn full_disk_makes_the_replica_read_only_until_space_is_freed() {
     let mut replica = SingleReplica::start();
     replica.wait_for_health(ReplicaHealth::Serving).await;
     let mut responses = replica.open(1).await;
@@ -232,8 +232,8 @@ async fn l9_full_disk_makes_the_replica_read_only_until_space_is_freed() {
 
 /// L9, A11: after a failed write, nothing is acknowledged, sessions are closed, and the replica exits with
 /// the disk's error.
-#[tokio::test]
-async fn l9_failed_write_stops_the_replica() {
+#[tokio::test] // Covers L9.
+async fn failed_write_stops_the_replica() {
     let mut replica = SingleReplica::start();
     replica.wait_for_health(ReplicaHealth::Serving).await;
     let mut responses = replica.open(1).await;

@@ -489,8 +489,8 @@ mod tests {
 
     /// L7: a write torn within its header leaves a header without a position, which must not be mistaken for
     /// another batch's. Found by the simulator (`torn-header-without-offset.plan`).
-    #[test]
-    fn l7_header_torn_before_its_position_counts_as_one_write() {
+    #[test] // Covers L7.
+    fn header_torn_before_its_position_counts_as_one_write() {
         let at = LogPosition {
             segment: 3,
             offset: 8_192,

@@ -520,8 +520,8 @@ mod tests {
     }
 
     /// J9: an older version would treat an unknown message as corruption and close the connection.
-    #[tokio::test]
-    async fn j9_unsupported_messages_are_not_sent_to_an_older_peer() {
+    #[tokio::test] // Covers J9.
+    async fn unsupported_messages_are_not_sent_to_an_older_peer() {
         let version = accept(1, 1).since();
         let (older, _frames) = connection_with_version(1_000, version.before());
         assert_eq!(older.send(accept(1, 1)), SendResult::Unsupported);
@@ -534,8 +534,8 @@ mod tests {
     }
 
     /// A20: a peer that does not read uses bounded memory; a single large message still fits.
-    #[tokio::test]
-    async fn a20_full_queue_drops_new_messages() {
+    #[tokio::test] // Covers A20.
+    async fn full_queue_drops_new_messages() {
         let (sender, _frames) = connection(1_000);
         assert_eq!(sender.send(accept(1, MAX_QUEUE_BYTES + 1)), SendResult::Queued);
         sender.flush();

@@ -154,8 +154,8 @@ mod tests {
     }
 
     /// A20: an untrusted length prefix does not cause a large allocation.
-    #[tokio::test]
-    async fn a20_oversized_frame_is_rejected_by_its_length_prefix() {
+    #[tokio::test] // Covers A20.
+    async fn oversized_frame_is_rejected_by_its_length_prefix() {
         let mut frames = FrameReader::new(&[0xff; 4][..]);
         let error = frames.next(100).await.expect_err("too long");
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);

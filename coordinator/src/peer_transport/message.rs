@@ -184,8 +184,8 @@ mod tests {
 
     /// J9: replicas of two versions are connected during an upgrade, so a version's encoding never changes. A
     /// new kind of message requires a new version.
-    #[test]
-    fn j9_encoding_of_each_version_is_pinned() {
+    #[test] // Covers J9.
+    fn encoding_of_each_version_is_pinned() {
         let mut bytes: BTreeMap<ProtocolVersion, Vec<u8>> = BTreeMap::new();
         for message in messages() {
             let encoded = codec::encode(&message);
@@ -211,8 +211,8 @@ mod tests {
 
     proptest! {
         /// A20: arbitrary input decodes to a message or an error, and never panics.
-        #[test]
-        fn a20_arbitrary_bytes_never_panic(mut bytes in proptest::collection::vec(any::<u8>(), 2..200)) {
+        #[test] // Covers A20.
+        fn arbitrary_bytes_never_panic(mut bytes in proptest::collection::vec(any::<u8>(), 2..200)) {
             // Most message kinds are Paxos messages.
             bytes[0] %= 6;
             bytes[1] %= 20;

@@ -341,8 +341,8 @@ mod tests {
     }
 
     /// J9: whichever side dials, the connection uses the newest version that both support.
-    #[tokio::test]
-    async fn j9_peers_negotiate_the_newest_common_version() {
+    #[tokio::test] // Covers J9.
+    async fn peers_negotiate_the_newest_common_version() {
         let older = ProtocolVersion::NEWEST;
         let newer = ProtocolVersion(older.0 + 1);
         for (calls, is_called) in [(older, newer), (newer, older), (newer, newer)] {

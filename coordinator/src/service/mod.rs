@@ -281,8 +281,8 @@ mod tests {
     }
 
     /// The second query serves the callers that arrived while the first was running.
-    #[tokio::test]
-    async fn l12_concurrent_callers_share_a_status_that_is_not_older_than_their_call() {
+    #[tokio::test] // Covers L12.
+    async fn concurrent_callers_share_a_status_that_is_not_older_than_their_call() {
         let (events, mut received) = mpsc::channel(1_000);
         let service = service(events, CancellationToken::new());
         let config = Config::new(ReplicaId(1), [ReplicaId(1)].into(), Incarnation([1; 16]));
@@ -310,8 +310,8 @@ mod tests {
     }
 
     /// A20: the number of sessions and calls is bounded, and a permit is released when it is dropped.
-    #[tokio::test]
-    async fn a20_sessions_are_limited() {
+    #[tokio::test] // Covers A20.
+    async fn sessions_are_limited() {
         let (events, _received) = mpsc::channel(1);
         let shutdown = CancellationToken::new();
         let service = service(events, shutdown.clone());

@@ -41,8 +41,8 @@ mod tests {
     use tonic::Code;
 
     /// J8: the status code alone determines whether a client should retry, and where.
-    #[test]
-    fn j8_every_rejection_has_its_status_code() {
+    #[test] // Covers J8.
+    fn every_rejection_has_its_status_code() {
         let addresses = PeerRegistry::new(&[(ReplicaId(2), "b:7401".to_owned())].into());
         let (leader, text) = (Some(ReplicaId(2)), || "said".to_owned());
         let expected = ClusterId([1; 16]);

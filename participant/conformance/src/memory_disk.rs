@@ -341,8 +341,8 @@ mod tests {
 
     /// A11 (regression): a later sync used to persist the writes of a failed one, which made failed syncs
     /// harmless.
-    #[test]
-    fn a11_writes_of_failed_sync_are_visible_but_not_durable() {
+    #[test] // Covers A11.
+    fn writes_of_failed_sync_are_visible_but_not_durable() {
         let disk = MemoryDisk::default();
         let backend = disk.backend();
         backend.set_len(3 * SECTOR).unwrap();

@@ -55,8 +55,8 @@ mod tests {
     const PRODUCTION: AddressDigest = AddressDigest(1);
     const STAGING: AddressDigest = AddressDigest(2);
 
-    #[test]
-    fn t33_only_known_addresses_act_before_a_response() {
+    #[test] // Covers T33.
+    fn only_known_addresses_act_before_a_response() {
         for (recorded, may_act) in [(Some(PRODUCTION), true), (Some(STAGING), false), (None, false)] {
             let mut standing = Standing::default();
             standing.on_attaching(recorded, PRODUCTION);
@@ -64,8 +64,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn t33_foreign_coordinator_stops_a_database_unless_its_own_has_accepted_it() {
+    #[test] // Covers T33.
+    fn foreign_coordinator_stops_a_database_unless_its_own_has_accepted_it() {
         for (mut standing, may_act) in [
             (Standing::Presumed, false),
             (Standing::Unconfirmed, false),

@@ -150,21 +150,21 @@ mod tests {
         record.assess(witness, markers)
     }
 
-    #[test]
-    fn t34_loss_begins_at_the_last_known_commit() {
+    #[test] // Covers T34.
+    fn loss_begins_at_the_last_known_commit() {
         let record = LossRecord::default();
         assert_eq!(assess(record, 100, 300), Some(span(300, 510)));
         assert_eq!(assess(record, 100, 0), Some(span(100, 510)));
         assert_eq!(assess(record, 100, 505), Some(span(500, 510)));
     }
 
-    #[test]
-    fn t34_pruned_witness_proves_nothing() {
+    #[test] // Covers T34.
+    fn pruned_witness_proves_nothing() {
         assert_eq!(assess(LossRecord::default(), 500, 900), None);
     }
 
-    #[test]
-    fn t34_loss_is_found_once_and_a_later_one_extends_it() {
+    #[test] // Covers T34.
+    fn loss_is_found_once_and_a_later_one_extends_it() {
         let record = |up_to, released_up_to| LossRecord {
             span: span(50, up_to),
             released_up_to: UnixMillis(released_up_to),
@@ -176,8 +176,8 @@ mod tests {
         assert_eq!(assess(record(200, 200), 0, 300), Some(span(300, 510)));
     }
 
-    #[test]
-    fn t34_another_server_extends_a_loss_until_it_is_released() {
+    #[test] // Covers T34.
+    fn another_server_extends_a_loss_until_it_is_released() {
         let mut record = LossRecord {
             span: span(50, 510),
             released_up_to: UnixMillis(0),

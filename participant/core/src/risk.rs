@@ -325,8 +325,8 @@ mod tests {
         rows.0.insert(second_consumer(consumer, "placed").acceptance());
     }
 
-    #[test]
-    fn t36_risk_rejects_only_a_first_use_and_only_until_that_risk_is_accepted() {
+    #[test] // Covers T36.
+    fn risk_rejects_only_a_first_use_and_only_until_that_risk_is_accepted() {
         let findings = vec![finding(Risk::MariaDbReplicas), finding(Risk::OnlineAlter)];
         let mut rows = Acceptances::default();
         let judge =
@@ -339,16 +339,16 @@ mod tests {
         assert_eq!(judge(&rows, false), RiskDecision::Proceed(Vec::new()));
     }
 
-    #[test]
-    fn t36_second_name_is_rejected_until_it_is_declared_whichever_starts_first() {
+    #[test] // Covers T36.
+    fn second_name_is_rejected_until_it_is_declared_whichever_starts_first() {
         let mut rows = Acceptances::default();
         declare(&mut rows, "mail");
         let results = ["mail", "web", "worker", "web", "mail"].map(|name| start(&mut rows, name));
         assert_eq!(results, ["runs", "runs", "rejected", "runs", "runs"]);
     }
 
-    #[test]
-    fn t36_names_from_before_an_upgrade_alert_and_still_exclude_a_new_one() {
+    #[test] // Covers T36.
+    fn names_from_before_an_upgrade_alert_and_still_exclude_a_new_one() {
         let mut rows = Acceptances(BTreeSet::from([
             Acceptance::new(HANDLER, "placed", "web"),
             Acceptance::new(HANDLER, "placed", "worker"),
@@ -368,8 +368,8 @@ mod tests {
         assert_eq!(start(&mut rows, "new"), "rejected");
     }
 
-    #[test]
-    fn t36_kafka_topic_of_a_queue_from_before_an_upgrade_is_in_use() {
+    #[test] // Covers T36.
+    fn kafka_topic_of_a_queue_from_before_an_upgrade_is_in_use() {
         let usage = |consumer: &str| Usage::KafkaTopic {
             kafka_topic: "shop.placed".into(),
             consumer: consumer.into(),

@@ -41,8 +41,8 @@ async fn operator_can_read_dead_pending_and_scheduled_messages() {
 }
 
 /// A20: the other topic is not affected.
-#[tokio::test(start_paused = true)]
-async fn a20_large_backlog_is_requeued_and_unsubscribed_in_batches() {
+#[tokio::test(start_paused = true)] // Covers A20.
+async fn large_backlog_is_requeued_and_unsubscribed_in_batches() {
     let (orders, relay) = Sender::start(consumer("billing", rejecting_sink()).topic(OTHER_TOPIC)).await;
     let messages = (0..COUNT).map(|key| message(&key.to_string(), "x"));
     orders

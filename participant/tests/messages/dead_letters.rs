@@ -16,8 +16,8 @@ use super::support::{
 use crate::redb_support::{formatted, on_disk, row_count};
 
 /// H9, B19: the dead letter outlives the relay. A requeued one is delivered in its place.
-#[tokio::test(start_paused = true)]
-async fn h9_poison_message_blocks_its_key_until_an_operator_acts() {
+#[tokio::test(start_paused = true)] // Covers H9.
+async fn poison_message_blocks_its_key_until_an_operator_acts() {
     for (is_requeued, expected) in [(true, "1 poison 3 4"), (false, "1 3 4")] {
         let billing = Receiver::start().await;
         let (orders, relay) = Sender::start(billing.consumer().max_attempts(3)).await;
@@ -53,8 +53,8 @@ async fn h9_poison_message_blocks_its_key_until_an_operator_acts() {
 }
 
 /// H9.
-#[tokio::test(start_paused = true)]
-async fn h9_skipped_dead_letter_is_delivered_last_when_requeued() {
+#[tokio::test(start_paused = true)] // Covers H9.
+async fn skipped_dead_letter_is_delivered_last_when_requeued() {
     let billing = Receiver::start().await;
     let skipping = billing
         .consumer()
@@ -107,8 +107,8 @@ async fn blocked_key_retains_only_its_own_messages() {
 }
 
 /// H9: the sink runs in the sender's process, so no result is ever recorded.
-#[tokio::test(start_paused = true)]
-async fn h9_message_that_crashes_its_sender_is_dead_lettered() {
+#[tokio::test(start_paused = true)] // Covers H9.
+async fn message_that_crashes_its_sender_is_dead_lettered() {
     let disk = formatted();
     let mut crash_count = 0;
     let stored = loop {

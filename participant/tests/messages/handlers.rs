@@ -71,8 +71,8 @@ async fn faulty_inbox(store: &RedbDatabase) -> (Inbox, Arc<AtomicUsize>) {
 }
 
 /// G1, H7, T11.
-#[tokio::test(start_paused = true)]
-async fn g1_messages_are_deduplicated_by_inbox_source_and_id() {
+#[tokio::test(start_paused = true)] // Covers G1.
+async fn messages_are_deduplicated_by_inbox_source_and_id() {
     let billing = Receiver::start().await;
     let send = async |run| billing.inbox.send(run).await.unwrap();
     let run = || vec![delivery("a", "1"), delivery("a", "2")];
@@ -89,8 +89,8 @@ async fn g1_messages_are_deduplicated_by_inbox_source_and_id() {
 }
 
 /// H9: however a batch handler fails, its messages run alone, and only the faulty one is reported.
-#[tokio::test(start_paused = true)]
-async fn h9_messages_of_a_failed_batch_run_alone() {
+#[tokio::test(start_paused = true)] // Covers H9.
+async fn messages_of_a_failed_batch_run_alone() {
     for fault in ["error", "permanent", "panic", "hang", "ignored error"] {
         let store = memory();
         let lens = Arc::new(Mutex::new(Vec::new()));
@@ -116,8 +116,8 @@ async fn h9_messages_of_a_failed_batch_run_alone() {
 }
 
 /// G5, H9: the handler's writes and the deduplication row are rolled back, and the rest of the run is not applied.
-#[tokio::test(start_paused = true)]
-async fn h9_handler_failures_roll_back_and_name_their_cause() {
+#[tokio::test(start_paused = true)] // Covers H9.
+async fn handler_failures_roll_back_and_name_their_cause() {
     use SendErrorKind::{Permanent, Rejected};
     let transcript = transcript!();
     let billing = memory();
@@ -149,8 +149,8 @@ async fn h9_handler_failures_roll_back_and_name_their_cause() {
 }
 
 /// H9: a lock that an in-doubt branch may hold is not the message's fault, even if the handler wraps the error.
-#[tokio::test(start_paused = true)]
-async fn h9_lock_timeout_costs_no_attempt() {
+#[tokio::test(start_paused = true)] // Covers H9.
+async fn lock_timeout_costs_no_attempt() {
     let billing = memory();
     let (inbox, _) = faulty_inbox(&billing).await;
     let mut holder = billing.begin_local().unwrap();
@@ -166,8 +166,8 @@ async fn h9_lock_timeout_costs_no_attempt() {
 }
 
 /// G5.
-#[tokio::test(start_paused = true)]
-async fn g5_topic_without_a_handler_waits_for_one() {
+#[tokio::test(start_paused = true)] // Covers G5.
+async fn topic_without_a_handler_waits_for_one() {
     let billing = Receiver::start().await;
     let old_version = Inbox::builder(&billing.store, "billing").open().await.unwrap();
     let (orders, relay) = Sender::start(consumer("billing", old_version).max_attempts(1)).await;
@@ -181,8 +181,8 @@ async fn g5_topic_without_a_handler_waits_for_one() {
 }
 
 /// H9.
-#[tokio::test(start_paused = true)]
-async fn h9_poison_message_in_a_shared_transaction_blames_only_itself() {
+#[tokio::test(start_paused = true)] // Covers H9.
+async fn poison_message_in_a_shared_transaction_blames_only_itself() {
     for fault in ["error", "panic", "hang", "ignored error"] {
         let billing = memory();
         let (inbox, call_count) = faulty_inbox(&billing).await;
@@ -243,8 +243,8 @@ async fn handler_can_publish_in_its_own_transaction() {
 }
 
 /// H9: the message is unavailable until that handler has returned, so two never run at once. Other keys continue.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn h9_handler_that_blocks_its_thread_fails_at_its_timeout() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)] // Covers H9.
+async fn handler_that_blocks_its_thread_fails_at_its_timeout() {
     // If the blocked thread was the one that polls timers, another one takes over only when it gets work. In a service,
     // the next request is such work.
     let (runtime, (_running, stopped)) = (tokio::runtime::Handle::current(), mpsc::channel::<()>());
@@ -288,8 +288,8 @@ async fn h9_handler_that_blocks_its_thread_fails_at_its_timeout() {
     assert_eq!([effects(&billing, "a"), effects(&billing, "b")], ["1", "1"]);
 }
 
-#[tokio::test]
-async fn t39_transactional_handler_takes_effect_once_despite_a_failure_and_a_duplicate() {
+#[tokio::test] // Covers T39.
+async fn transactional_handler_takes_effect_once_despite_a_failure_and_a_duplicate() {
     let coordinator = synod::testing::Coordinator::start().await.unwrap();
     let participant = coordinator.participant().await.unwrap();
     let warehouse = memory();

@@ -39,8 +39,8 @@ async fn assert_before_horizon(orders: &Sender) {
 }
 
 /// T13.
-#[tokio::test(start_paused = true)]
-async fn t13_dead_letter_requeued_after_the_horizon_is_applied_only_by_force() {
+#[tokio::test(start_paused = true)] // Covers T13.
+async fn dead_letter_requeued_after_the_horizon_is_applied_only_by_force() {
     let billing = Receiver::open(&memory(), short_retention).await;
     let (orders, _relay) = Sender::start(billing.consumer().max_attempts(1)).await;
     orders.publish("a", "poison").await;
@@ -60,8 +60,8 @@ async fn t13_dead_letter_requeued_after_the_horizon_is_applied_only_by_force() {
 
 /// T13: a row is kept for the whole retention, although its message is older than that. So a replay of old events does not
 /// raise the horizon above those that are still to come.
-#[tokio::test(start_paused = true)]
-async fn t13_old_events_are_retained_from_the_time_of_their_application() {
+#[tokio::test(start_paused = true)] // Covers T13.
+async fn old_events_are_retained_from_the_time_of_their_application() {
     let billing = Receiver::open(&memory(), short_retention).await;
     let (newer, older) = (timed("1", UnixMillis(2)), timed("2", UnixMillis(1)));
     billing.inbox.send(vec![newer.clone()]).await.unwrap();
@@ -73,8 +73,8 @@ async fn t13_old_events_are_retained_from_the_time_of_their_application() {
 }
 
 /// T11, T13: the copy holds a message that was delivered since, and reuses the sequence number of another.
-#[tokio::test(start_paused = true)]
-async fn t13_restored_sender_resumes_and_repeats_no_effect() {
+#[tokio::test(start_paused = true)] // Covers T13.
+async fn restored_sender_resumes_and_repeats_no_effect() {
     let directory = tempfile::tempdir().unwrap();
     let billing = Receiver::open(&memory(), short_retention).await;
     let [original, backup] = ["original", "backup"].map(|name| directory.path().join(name));
@@ -100,8 +100,8 @@ async fn t13_restored_sender_resumes_and_repeats_no_effect() {
 }
 
 /// T13: the horizon rises only past the rows that were pruned, so a late message that is newer than those is applied.
-#[tokio::test(start_paused = true)]
-async fn t13_horizon_is_just_after_the_newest_pruned_row() {
+#[tokio::test(start_paused = true)] // Covers T13.
+async fn horizon_is_just_after_the_newest_pruned_row() {
     let billing = Receiver::open(&memory(), short_retention).await;
     let time = now();
     billing.inbox.send(vec![timed("1", time)]).await.unwrap();
@@ -113,8 +113,8 @@ async fn t13_horizon_is_just_after_the_newest_pruned_row() {
 }
 
 /// T13: the row is pruned after a duplicate has begun to wait for its lock.
-#[tokio::test(start_paused = true)]
-async fn t13_delivery_that_waited_for_a_pruned_row_sees_the_horizon() {
+#[tokio::test(start_paused = true)] // Covers T13.
+async fn delivery_that_waited_for_a_pruned_row_sees_the_horizon() {
     let billing = Receiver::start().await;
     let (store, old) = (&billing.store, timed("1", UnixMillis(1)));
     billing.inbox.send(vec![old.clone()]).await.unwrap();
@@ -137,8 +137,8 @@ async fn t13_delivery_that_waited_for_a_pruned_row_sees_the_horizon() {
 }
 
 /// T13: they never raise the horizon.
-#[tokio::test(start_paused = true)]
-async fn t13_untimed_rows_are_kept_unless_they_have_their_own_retention() {
+#[tokio::test(start_paused = true)] // Covers T13.
+async fn untimed_rows_are_kept_unless_they_have_their_own_retention() {
     let keeping = Receiver::open(&memory(), short_retention).await;
     let pruning = Receiver::open(&memory(), |builder| builder.untimed_retention(RETENTION)).await;
     for (billing, expected) in [(keeping, "1 old"), (pruning, "1 1 old")] {
@@ -153,8 +153,8 @@ async fn t13_untimed_rows_are_kept_unless_they_have_their_own_retention() {
 }
 
 /// H16: more rows expire at once than one transaction deletes.
-#[tokio::test(start_paused = true)]
-async fn h16_pruning_continues_until_no_expired_row_is_left() {
+#[tokio::test(start_paused = true)] // Covers H16.
+async fn pruning_continues_until_no_expired_row_is_left() {
     let billing = Receiver::open(&memory(), short_retention).await;
     let messages = Vec::from_iter((0..1_100).map(|number| timed(&number.to_string(), UnixMillis(number))));
     let messages = Vec::from_iter(&messages);

@@ -15,8 +15,8 @@ fn run(key: &str, bodies: &[&str]) -> Vec<Delivery> {
 }
 
 /// H9: the broker redelivers every batch, as after a lost acknowledgement.
-#[tokio::test(start_paused = true)]
-async fn h9_h20_later_messages_are_parked_behind_a_poison_message() {
+#[tokio::test(start_paused = true)] // Covers H9, H20.
+async fn later_messages_are_parked_behind_a_poison_message() {
     let billing = Receiver::open(&memory(), |builder| builder.max_attempts(3)).await;
     let (intake, admin) = (
         billing.inbox.intake().await.unwrap(),
@@ -58,8 +58,8 @@ async fn h9_h20_later_messages_are_parked_behind_a_poison_message() {
 }
 
 /// H9: later messages wait for the retries, but not for the dead letter.
-#[tokio::test(start_paused = true)]
-async fn h9_skip_policy_lets_messages_pass_a_parked_dead_letter() {
+#[tokio::test(start_paused = true)] // Covers H9.
+async fn skip_policy_lets_messages_pass_a_parked_dead_letter() {
     let billing = Receiver::open(&memory(), |builder| {
         builder.max_attempts(3).on_dead_letter(DeadLetterPolicy::Skip)
     })
@@ -104,8 +104,8 @@ async fn defective_message_is_a_dead_letter_until_it_is_forced() {
 }
 
 /// T13: a consumer group's offset is reset to before the horizon.
-#[tokio::test(start_paused = true)]
-async fn t13_replayed_message_from_before_the_horizon_is_parked() {
+#[tokio::test(start_paused = true)] // Covers T13.
+async fn replayed_message_from_before_the_horizon_is_parked() {
     let billing = Receiver::open(&memory(), |builder| builder.retention(SECOND)).await;
     let intake = billing.inbox.intake().await.unwrap();
     let time = Some(now());
@@ -121,8 +121,8 @@ async fn t13_replayed_message_from_before_the_horizon_is_parked() {
 }
 
 /// G5.
-#[tokio::test(start_paused = true)]
-async fn g5_messages_without_a_handler_are_parked_until_there_is_one() {
+#[tokio::test(start_paused = true)] // Covers G5.
+async fn messages_without_a_handler_are_parked_until_there_is_one() {
     let store = memory();
     let old_version = Inbox::builder(&store, "billing")
         .max_attempts(1)
@@ -150,8 +150,8 @@ async fn g5_messages_without_a_handler_are_parked_until_there_is_one() {
     billing.wait_for("a", "1 2 3").await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn h19_accept_waits_while_the_database_is_down() {
+#[tokio::test(start_paused = true)] // Covers H19.
+async fn accept_waits_while_the_database_is_down() {
     let disk = formatted();
     let billing = Receiver::open(&on_disk(&disk, options()).unwrap(), |builder| {
         builder.max_attempts(1)

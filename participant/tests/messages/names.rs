@@ -26,8 +26,8 @@ async fn open(store: &RedbDatabase, name: &str, topics: &[&str]) -> Result<Inbox
     inbox.open().await
 }
 
-#[tokio::test(start_paused = true)]
-async fn t36_second_name_is_rejected_until_it_is_declared() {
+#[tokio::test(start_paused = true)] // Covers T36.
+async fn second_name_is_rejected_until_it_is_declared() {
     let store = memory();
     let _web = open(&store, "web", &[TOPIC]).await.unwrap();
     let rejection = open(&store, "worker", &["invoiced", TOPIC]).await.unwrap_err();
@@ -53,8 +53,8 @@ async fn t36_second_name_is_rejected_until_it_is_declared() {
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn t36_file_of_an_earlier_release_keeps_the_names_that_it_has_used() {
+#[tokio::test(start_paused = true)] // Covers T36.
+async fn file_of_an_earlier_release_keeps_the_names_that_it_has_used() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("store.redb");
     let store = options().open(&path).unwrap();

@@ -106,8 +106,8 @@ async fn power_loss_at_every_operation_while_publishing() {
 }
 
 /// F4, H6: the last sync of a commit may fail although the commit is in the file. The relay keeps running.
-#[tokio::test(start_paused = true)]
-async fn f4_messages_of_a_failed_commit_are_delivered_after_reopen() {
+#[tokio::test(start_paused = true)] // Covers F4.
+async fn messages_of_a_failed_commit_are_delivered_after_reopen() {
     at_every_operation(40, async |operation| {
         let (disk, billing) = (formatted(), Receiver::start().await);
         let orders = Sender::open(&bound(open(&disk)).await, &[billing.consumer()]).await;
@@ -128,8 +128,8 @@ async fn f4_messages_of_a_failed_commit_are_delivered_after_reopen() {
 }
 
 /// H6.
-#[tokio::test(start_paused = true)]
-async fn h6_failing_store_is_logged_once_and_retried() {
+#[tokio::test(start_paused = true)] // Covers H6.
+async fn failing_store_is_logged_once_and_retried() {
     let (disk, billing) = (formatted(), Receiver::start().await);
     let orders = Sender::open(&open(&disk), &[billing.consumer()]).await;
     orders.publish("a", "1").await;
@@ -272,8 +272,8 @@ async fn power_loss_at_every_operation_while_consumers_are_unsubscribed() {
 }
 
 /// F4, J7: an operator's change is written although the call fails, so it cannot be repeated.
-#[tokio::test(start_paused = true)]
-async fn f4_persisted_admin_action_unblocks_its_key_despite_an_error() {
+#[tokio::test(start_paused = true)] // Covers F4.
+async fn persisted_admin_action_unblocks_its_key_despite_an_error() {
     for (is_requeued, expected) in [(true, "poison 2"), (false, "2")] {
         at_every_operation(4, async |operation| {
             let (disk, billing) = (formatted(), Receiver::start().await);
@@ -357,8 +357,8 @@ async fn power_loss_at_every_operation_while_messages_are_parked() {
 }
 
 /// H8, T13: a deduplication row never disappears without its horizon.
-#[tokio::test(start_paused = true)]
-async fn t13_power_loss_at_every_operation_while_pruning() {
+#[tokio::test(start_paused = true)] // Covers T13.
+async fn power_loss_at_every_operation_while_pruning() {
     at_every_operation(4, async |operation| {
         let disk = formatted();
         let old = vec![delivery("a", "1").with_time(Some(UnixMillis(1)))];

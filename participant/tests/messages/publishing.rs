@@ -22,8 +22,8 @@ async fn prepare(sender: &Sender, messages: Vec<Message>) {
 }
 
 /// H8, H11, H16: nothing remains in the outbox of a message that was delivered.
-#[tokio::test(start_paused = true)]
-async fn h11_published_messages_apply_exactly_once_in_order() {
+#[tokio::test(start_paused = true)] // Covers H11.
+async fn published_messages_apply_exactly_once_in_order() {
     let billing = Receiver::start().await;
     let (orders, _relay) = Sender::start(billing.consumer()).await;
     for number in 1..=20 {
@@ -88,8 +88,8 @@ async fn rolled_back_transactions_publish_nothing_and_release_their_keys() {
 }
 
 /// H6: the transaction can continue without the message.
-#[tokio::test(start_paused = true)]
-async fn h6_invalid_or_unroutable_messages_are_rejected() {
+#[tokio::test(start_paused = true)] // Covers H6.
+async fn invalid_or_unroutable_messages_are_rejected() {
     let orders = Sender::open(&memory(), &[consumer("billing", RecordingSink::accepting())]).await;
     let mut tx = orders.store.begin_local().unwrap();
     tx.put("orders", "o1", "2 bolts").await.unwrap();
@@ -147,8 +147,8 @@ async fn invalid_consumers_are_rejected() {
 
 /// H1, H2, H3, H4: a branch's messages appear when it commits. Until then, even across a restart, publishers of its keys
 /// wait. Other keys and messages without a key do not.
-#[tokio::test(start_paused = true)]
-async fn h2_h3_in_doubt_branch_blocks_only_its_own_keys() {
+#[tokio::test(start_paused = true)] // Covers H2, H3.
+async fn in_doubt_branch_blocks_only_its_own_keys() {
     let (disk, billing) = (formatted(), Receiver::start().await);
     let store = bound(on_disk(&disk, options()).unwrap()).await;
     let orders = Sender::open(&store, &[billing.consumer()]).await;
@@ -188,8 +188,8 @@ async fn h2_h3_in_doubt_branch_blocks_only_its_own_keys() {
 }
 
 /// H6: a message is stored for the consumers that were subscribed when it was published.
-#[tokio::test(start_paused = true)]
-async fn h6_branch_that_commits_after_an_unsubscription_keeps_its_message() {
+#[tokio::test(start_paused = true)] // Covers H6.
+async fn branch_that_commits_after_an_unsubscription_keeps_its_message() {
     let sink = RecordingSink::accepting();
     let (store, billing) = (bound(memory()).await, [consumer("billing", sink.clone())]);
     let orders = Sender::open(&store, &billing).await;
@@ -214,8 +214,8 @@ async fn h6_branch_that_commits_after_an_unsubscription_keeps_its_message() {
 }
 
 /// H6: two services, or two versions of one, share a database. A new subscription starts with the next message.
-#[tokio::test(start_paused = true)]
-async fn h6_subscriptions_persist_and_each_process_relays_its_own() {
+#[tokio::test(start_paused = true)] // Covers H6.
+async fn subscriptions_persist_and_each_process_relays_its_own() {
     let (store, billing, mail) = (memory(), RecordingSink::accepting(), RecordingSink::accepting());
     let first = Sender::open(&store, &[consumer("billing", billing.clone())]).await;
     first.publish("a", "1").await;

@@ -31,8 +31,8 @@ fn billing_queue() -> Queue {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn h21_standby_relay_takes_over_from_a_paused_or_stopped_one() {
+#[tokio::test(start_paused = true)] // Covers H21.
+async fn standby_relay_takes_over_from_a_paused_or_stopped_one() {
     let (first, second) = (RecordingSink::accepting(), RecordingSink::accepting());
     let orders = Sender::open(&memory(), &[consumer("billing", first.clone())]).await;
     assert_eq!(orders.status().await.relay, None);
@@ -64,8 +64,8 @@ async fn h21_standby_relay_takes_over_from_a_paused_or_stopped_one() {
 }
 
 /// H7: the relay is killed before it records a delivery.
-#[tokio::test(start_paused = true)]
-async fn h7_redelivery_after_a_relay_kill_is_deduplicated() {
+#[tokio::test(start_paused = true)] // Covers H7.
+async fn redelivery_after_a_relay_kill_is_deduplicated() {
     let (billing, call_count) = (memory(), Arc::new(AtomicU32::new(0)));
     let count = call_count.clone();
     let inbox = Inbox::builder(&billing, "billing").handle(TOPIC, move |message, mut tx| {
@@ -131,8 +131,8 @@ async fn late_failure_does_not_undo_a_requeue() {
 }
 
 /// H10: both relays have the first message in flight at the same time.
-#[tokio::test(start_paused = true)]
-async fn h10_two_relays_at_once_cause_only_duplicates() {
+#[tokio::test(start_paused = true)] // Covers H10.
+async fn two_relays_at_once_cause_only_duplicates() {
     let billing = Receiver::start().await;
     let (inbox, both) = (billing.inbox.clone(), Arc::new(Barrier::new(2)));
     let sink = sink_fn(move |message| {
@@ -154,8 +154,8 @@ async fn h10_two_relays_at_once_cause_only_duplicates() {
 }
 
 /// After a failover, a relay can hold a result for a sequence number that now belongs to another message.
-#[tokio::test(start_paused = true)]
-async fn h18_result_for_a_reused_sequence_number_deletes_nothing() {
+#[tokio::test(start_paused = true)] // Covers H18.
+async fn result_for_a_reused_sequence_number_deletes_nothing() {
     let orders = Sender::open(&memory(), &[consumer("billing", RecordingSink::accepting())]).await;
     let ids = orders.publish_all(vec![message("a", 1), message("a", 2)]).await;
     let (tables, stored) = (orders.store.outbox_tables(), list(&orders.admin).await);
@@ -181,8 +181,8 @@ async fn h18_result_for_a_reused_sequence_number_deletes_nothing() {
 
 /// H5, H10, H13: 32 writers publish to 10 keys while two relays send, one of which is killed and replaced repeatedly.
 /// This test uses real threads and real time.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h5_many_writers_and_two_relays_keep_each_keys_order() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)] // Covers H5.
+async fn many_writers_and_two_relays_keep_each_keys_order() {
     const WRITER_COUNT: usize = 32;
     const ROUND_COUNT: usize = 20;
     const KEY_COUNT: usize = 10;

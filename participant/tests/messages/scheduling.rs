@@ -40,8 +40,8 @@ fn scheduled(body: impl std::fmt::Display, at: u64) -> Message {
 }
 
 /// H14: its key does not wait for it. Its time is the later of its publication and its due time.
-#[tokio::test(start_paused = true)]
-async fn h14_scheduled_message_waits_for_the_databases_clock() {
+#[tokio::test(start_paused = true)] // Covers H14.
+async fn scheduled_message_waits_for_the_databases_clock() {
     let fixture = Fixture::at(1_000).await;
     let messages = vec![
         scheduled(4, 3_000),
@@ -70,8 +70,8 @@ async fn h14_scheduled_message_waits_for_the_databases_clock() {
 }
 
 /// H4, H14: a message that is already due when it is published does not overtake one that has not been released yet.
-#[tokio::test(start_paused = true)]
-async fn h14_due_messages_are_ordered_by_due_time_and_then_by_publication() {
+#[tokio::test(start_paused = true)] // Covers H14.
+async fn due_messages_are_ordered_by_due_time_and_then_by_publication() {
     let fixture = Fixture::at(1_000).await;
     fixture
         .orders
@@ -90,8 +90,8 @@ async fn h14_due_messages_are_ordered_by_due_time_and_then_by_publication() {
 }
 
 /// H14: more messages are due than one transaction releases.
-#[tokio::test(start_paused = true)]
-async fn h14_many_messages_come_due_at_once() {
+#[tokio::test(start_paused = true)] // Covers H14.
+async fn many_messages_come_due_at_once() {
     const COUNT: usize = 1_100;
     let fixture = Fixture::at(1_000).await;
     let messages = (1..=COUNT)
@@ -102,8 +102,8 @@ async fn h14_many_messages_come_due_at_once() {
 }
 
 /// H14.
-#[tokio::test(start_paused = true)]
-async fn h14_clock_regression_delays_but_loses_nothing() {
+#[tokio::test(start_paused = true)] // Covers H14.
+async fn clock_regression_delays_but_loses_nothing() {
     let fixture = Fixture::at(100_000).await;
     fixture.orders.publish_all(vec![scheduled(3, 101_000)]).await;
     fixture.clock.store(50_000, Ordering::SeqCst);

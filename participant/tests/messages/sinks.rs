@@ -19,8 +19,8 @@ use crate::redb_support::{formatted, on_disk};
 use crate::support::log_capture::LogCapture;
 
 /// H9: the prefix of a run is delivered once, and the messages after the failed one wait.
-#[tokio::test(start_paused = true)]
-async fn h9_error_kind_determines_when_a_message_is_a_dead_letter() {
+#[tokio::test(start_paused = true)] // Covers H9.
+async fn error_kind_determines_when_a_message_is_a_dead_letter() {
     for (kind, dead_letter) in [
         (SendErrorKind::Permanent, Some((1, "no"))),
         (SendErrorKind::Rejected, Some((3, "no"))),
@@ -114,8 +114,8 @@ async fn hung_key_or_topic_delays_no_other() {
 }
 
 /// H16: the consumer that is unavailable keeps only its own copies.
-#[tokio::test(start_paused = true)]
-async fn h16_unavailable_consumer_delays_no_other() {
+#[tokio::test(start_paused = true)] // Covers H16.
+async fn unavailable_consumer_delays_no_other() {
     let (billing, is_up) = (RecordingSink::accepting(), Arc::new(AtomicBool::new(false)));
     let flag = is_up.clone();
     let mail = RecordingSink::new(move |_| match flag.load(Ordering::SeqCst) {
@@ -192,8 +192,8 @@ impl Sink for UnreadySink {
 }
 
 /// B19.
-#[tokio::test(start_paused = true)]
-async fn b19_unready_sink_is_reported_and_retried_with_backoff() {
+#[tokio::test(start_paused = true)] // Covers B19.
+async fn unready_sink_is_reported_and_retried_with_backoff() {
     let sink = UnreadySink::default();
     let (orders, _relay) = Sender::start(consumer("billing", sink.clone()).timeout(SECOND)).await;
     orders.publish("a", "1").await;
@@ -230,8 +230,8 @@ async fn relay_survives_a_panic_of_its_worker() {
 }
 
 /// H12: the space of overwritten rows is reused while a message is in flight.
-#[tokio::test(start_paused = true)]
-async fn h12_no_snapshot_is_held_while_the_sink_hangs() {
+#[tokio::test(start_paused = true)] // Covers H12.
+async fn no_snapshot_is_held_while_the_sink_hangs() {
     const ROW_BYTES: usize = 128 << 10;
     const WRITE_COUNT: usize = 48;
     let disk = formatted();

@@ -11,8 +11,8 @@ use crate::support::commit;
 use synod_rigs::eventually;
 use synod_rigs::provider::{Fault, MAX_ATTEMPTS, Provider};
 
-#[tokio::test]
-async fn b22_steps_are_cancelled_in_reverse_order_across_calls_and_each_after_the_previous_one() {
+#[tokio::test] // Covers B22.
+async fn steps_are_cancelled_in_reverse_order_across_calls_and_each_after_the_previous_one() {
     let orders = Orders::start().await;
     orders.provider.fail("cancel d", Fault::Retryable);
     let txn = orders.begin();
@@ -36,8 +36,8 @@ async fn b22_steps_are_cancelled_in_reverse_order_across_calls_and_each_after_th
     );
 }
 
-#[tokio::test]
-async fn g4_confirm_that_fails_or_hangs_is_retried_without_limit_and_with_one_key() {
+#[tokio::test] // Covers G4.
+async fn confirm_that_fails_or_hangs_is_retried_without_limit_and_with_one_key() {
     let mut orders = Orders::start().await;
     let steps = Steps::builder(&orders.database, "orders").delivery(|consumer| {
         let delay = Duration::from_millis(10);
@@ -69,8 +69,8 @@ async fn g4_confirm_that_fails_or_hangs_is_retried_without_limit_and_with_one_ke
     );
 }
 
-#[tokio::test]
-async fn g3_g4_rejected_confirm_becomes_a_dead_letter_and_never_a_cancel() {
+#[tokio::test] // Covers G3, G4.
+async fn rejected_confirm_becomes_a_dead_letter_and_never_a_cancel() {
     let cases = [
         (Fault::Permanent, 1, "the authorization has expired"),
         (Fault::Rejected, MAX_ATTEMPTS, "the amount is invalid"),
@@ -100,8 +100,8 @@ async fn g3_g4_rejected_confirm_becomes_a_dead_letter_and_never_a_cancel() {
     }
 }
 
-#[tokio::test]
-async fn b22_cancel_that_panics_becomes_a_dead_letter_and_blocks_the_earlier_steps() {
+#[tokio::test] // Covers B22.
+async fn cancel_that_panics_becomes_a_dead_letter_and_blocks_the_earlier_steps() {
     let orders = Orders::start().await;
     orders.provider.fail("cancel b", Fault::Panic);
     let txn = orders.begin();
@@ -112,8 +112,8 @@ async fn b22_cancel_that_panics_becomes_a_dead_letter_and_blocks_the_earlier_ste
     assert_eq!(orders.idle().await, "try a, try b, cancel b, cancel a");
 }
 
-#[tokio::test]
-async fn g5_messages_of_a_step_that_a_deployment_removed_wait_for_its_return() {
+#[tokio::test] // Covers G5.
+async fn messages_of_a_step_that_a_deployment_removed_wait_for_its_return() {
     let mut orders = Orders::start().await;
     let (committed, aborted) = (orders.begin(), orders.begin());
     orders.pay(&committed, "a").await.unwrap();
@@ -154,8 +154,8 @@ impl<const KIND: u8> Step for Saga<KIND> {
     }
 }
 
-#[tokio::test]
-async fn b22_hung_provider_delays_only_its_own_step_and_earlier_ones_of_its_transactions() {
+#[tokio::test] // Covers B22.
+async fn hung_provider_delays_only_its_own_step_and_earlier_ones_of_its_transactions() {
     let (mut orders, seats) = (Orders::start().await, Provider::default());
     // No call of the hung provider ends during the test.
     let steps =
@@ -199,8 +199,8 @@ async fn saga_step_writes_no_confirm() {
 }
 
 /// The old version holds the lease.
-#[tokio::test]
-async fn g5_message_that_one_version_cannot_decode_goes_to_another() {
+#[tokio::test] // Covers G5.
+async fn message_that_one_version_cannot_decode_goes_to_another() {
     let mut orders = Orders::start().await;
     let txn = orders.begin();
     orders.pay(&txn, "a").await.unwrap();

@@ -86,8 +86,8 @@ async fn serve_payments(orders: &Orders) -> Channel {
 }
 
 /// B18: both executions prepare, and the commit record names the one whose response the caller received.
-#[tokio::test]
-async fn b18_step_of_a_duplicated_call_is_confirmed_in_one_execution_and_cancelled_in_the_other() {
+#[tokio::test] // Covers B18.
+async fn step_of_a_duplicated_call_is_confirmed_in_one_execution_and_cancelled_in_the_other() {
     let orders = Orders::start().await;
     let channel = DuplicatingChannel(serve_payments(&orders).await);
     let txn = begin(&orders.coordinator.participant().await.unwrap());
@@ -124,8 +124,8 @@ async fn step_of_a_failed_or_discarded_call_is_cancelled() {
 }
 
 /// G6: nothing of the first attempt is replayed or reused.
-#[tokio::test]
-async fn g6_each_attempt_of_retry_has_its_own_step() {
+#[tokio::test] // Covers G6.
+async fn each_attempt_of_retry_has_its_own_step() {
     let orders = &Orders::start().await;
     let options = RetryOptions::default().timeout(DEADLINE);
     let options = options.transaction(TransactionOptions::default().deadline(DEADLINE));

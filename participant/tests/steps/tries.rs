@@ -15,8 +15,8 @@ use crate::support::{call_in_process, commit, rollback_only};
 use synod_rigs::provider::{Fault, Provider};
 
 /// B22, G4: no failure proves that the try had no effect. The application ignores the failure, and tries to commit.
-#[tokio::test]
-async fn b22_g4_try_that_fails_panics_or_is_dropped_prevents_the_commit_and_is_cancelled() {
+#[tokio::test] // Covers B22, G4.
+async fn try_that_fails_panics_or_is_dropped_prevents_the_commit_and_is_cancelled() {
     let transcript = transcript!();
     for fault in [Fault::Unclassified, Fault::Retryable, Fault::Panic, Fault::Hang] {
         let orders = Orders::start().await;
@@ -37,8 +37,8 @@ async fn b22_g4_try_that_fails_panics_or_is_dropped_prevents_the_commit_and_is_c
     }
 }
 
-#[tokio::test]
-async fn b22_try_is_dropped_and_cancelled_at_the_deadline() {
+#[tokio::test] // Covers B22.
+async fn try_is_dropped_and_cancelled_at_the_deadline() {
     let orders = Orders::start().await;
     orders.provider.fail("try a", Fault::Hang);
     let txn = orders.begin();

@@ -50,8 +50,8 @@ const MATRIX: [(&str, &str, Code); 13] = [
 ];
 
 /// J5: the HTTP route on the same server has the same rule.
-#[tokio::test]
-async fn j5_http_route_admits_only_its_senders() {
+#[tokio::test] // Covers J5.
+async fn http_route_admits_only_its_senders() {
     let (certificates, billing) = (Certificates::new(), Receiver::start().await);
     let access = HttpAccess::Senders(vec![identity(SENDER).parse().unwrap()]);
     let route = InboxRoute::new(&billing.inbox, TOPIC, access).unwrap();
@@ -75,8 +75,8 @@ async fn j5_http_route_admits_only_its_senders() {
 }
 
 /// J5: every RPC is denied to every client but the one that is meant to call it.
-#[tokio::test]
-async fn j5_every_rpc_admits_only_its_own_clients() {
+#[tokio::test] // Covers J5.
+async fn every_rpc_admits_only_its_own_clients() {
     let descriptors = DescriptorPool::decode(v1::FILE_DESCRIPTOR_SET).unwrap();
     let mut rpcs = BTreeSet::new();
     for name in ["Inbox", "MessageAdmin"] {

@@ -162,8 +162,8 @@ async fn tool_connects_with_any_client_role_and_is_limited_to_it() {
 
 /// T20: a database serves only its owner, and a change of owner affects neither the other databases of a process
 /// nor its session.
-#[tokio::test]
-async fn t20_process_continues_without_a_database_that_changed_owner() {
+#[tokio::test] // Covers T20.
+async fn process_continues_without_a_database_that_changed_owner() {
     let coordinator = Coordinator::start().await;
     let participant = coordinator.connect("service/orders").await;
     let orders = participant.attach(store()).await.unwrap();
@@ -191,8 +191,8 @@ async fn t20_process_continues_without_a_database_that_changed_owner() {
 }
 
 /// T20: recovery attaches a database that has no owner without claiming it.
-#[tokio::test]
-async fn t20_recovery_does_not_claim_a_database() {
+#[tokio::test] // Covers T20.
+async fn recovery_does_not_claim_a_database() {
     let (coordinator, store) = (Coordinator::start().await, store());
     let recovery = coordinator
         .builder("service/other")

@@ -127,9 +127,9 @@ mod tests {
     use clap::Parser as _;
     use synod_rigs::process::binary;
 
-    #[tokio::test]
+    #[tokio::test] // Covers T17.
     #[ignore = "needs PostgreSQL"]
-    async fn t17_other_instance_releases_the_rows_of_a_killed_initiator() -> Result<(), ComparisonError> {
+    async fn other_instance_releases_the_rows_of_a_killed_initiator() -> Result<(), ComparisonError> {
         let data = tempfile::tempdir()?;
         let arguments = [
             "compare".to_owned(),

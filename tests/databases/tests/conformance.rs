@@ -211,8 +211,8 @@ async fn postgres_conforms_when_killed_at_every_step() {
 }
 
 /// E2: when a commit is retried, only the commit marker shows whether the first attempt was applied.
-#[tokio::test(flavor = "multi_thread")]
-async fn e2_mysql_conforms() {
+#[tokio::test(flavor = "multi_thread")] // Covers E2.
+async fn mysql_conforms() {
     let server = CrashableServer::new(crate::start_mysql(), 12);
     run(&MySqlHarness(server)).await.assert_passed();
 }

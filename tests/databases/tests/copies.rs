@@ -100,8 +100,8 @@ pub(crate) async fn copy_mysql_tables(url: &str, to: &str) -> Vec<String> {
     tables
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t11_copied_file_is_rejected_and_a_moved_one_is_not() {
+#[tokio::test(flavor = "multi_thread")] // Covers T11.
+async fn copied_file_is_rejected_and_a_moved_one_is_not() {
     let directory = tempfile::tempdir().unwrap();
     let [first, copy, moved] = ["first", "copy", "moved"].map(|name| directory.path().join(name));
     let original = RedbDatabase::open(&first).unwrap();
@@ -123,8 +123,8 @@ async fn t11_copied_file_is_rejected_and_a_moved_one_is_not() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t11_postgres_template_copy_is_rejected_and_a_renamed_or_restored_database_is_not() {
+#[tokio::test(flavor = "multi_thread")] // Covers T11.
+async fn postgres_template_copy_is_rejected_and_a_renamed_or_restored_database_is_not() {
     let server = &crate::postgres::SERVER;
     let url = |name: &str| format!("{}/{name}", server.url());
     let open = async |name: &str| PostgresDatabase::open(&url(name)).await.unwrap();
@@ -154,8 +154,8 @@ async fn t11_postgres_template_copy_is_rejected_and_a_renamed_or_restored_databa
     assert_rejected(&participant, open("copied").await, "--as copy --force").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t11_postgres_copy_cannot_take_the_previous_name_of_an_attached_database() {
+#[tokio::test(flavor = "multi_thread")] // Covers T11.
+async fn postgres_copy_cannot_take_the_previous_name_of_an_attached_database() {
     let server = &crate::postgres::SERVER;
     let url = |name: &str| format!("{}/{name}", server.url());
     let open = async |name: &str| PostgresDatabase::open(&url(name)).await.unwrap();
@@ -167,8 +167,8 @@ async fn t11_postgres_copy_cannot_take_the_previous_name_of_an_attached_database
     assert_rejected(&process(), open("before").await, "--as copy").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t11_mysql_dump_is_rejected_and_leaves_the_branches_of_its_original_alone() {
+#[tokio::test(flavor = "multi_thread")] // Covers T11.
+async fn mysql_dump_is_rejected_and_leaves_the_branches_of_its_original_alone() {
     let server = &crate::mysql::SERVER;
     let [url, copy] = ["copied", "copied_1"].map(|name| server.create_database(name).unwrap());
     let original = MySqlDatabase::open(&url).await.unwrap();
@@ -195,8 +195,8 @@ async fn t11_mysql_dump_is_rejected_and_leaves_the_branches_of_its_original_alon
 }
 
 /// The second database could be a promoted replica.
-#[tokio::test(flavor = "multi_thread")]
-async fn t11_mysql_copy_on_another_server_is_rejected_only_beside_its_original() {
+#[tokio::test(flavor = "multi_thread")] // Covers T11.
+async fn mysql_copy_on_another_server_is_rejected_only_beside_its_original() {
     let other = crate::start_mysql().unwrap();
     let servers: [&PrivateServer; 2] = [&crate::mysql::SERVER, &other];
     let [url, copy] = servers.map(|server| server.create_database("cloned").unwrap());
@@ -271,20 +271,20 @@ async fn check_clone<S: OutboxStore>(open: impl AsyncFn() -> S) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t33_clone_on_postgres_delivers_nothing_and_the_original_needs_no_coordinator() {
+#[tokio::test(flavor = "multi_thread")] // Covers T33.
+async fn clone_on_postgres_delivers_nothing_and_the_original_needs_no_coordinator() {
     let url = crate::postgres::SERVER.create_database("gated").unwrap();
     check_clone(async || PostgresDatabase::open(&url).await.unwrap()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t33_clone_on_mysql_delivers_nothing_and_the_original_needs_no_coordinator() {
+#[tokio::test(flavor = "multi_thread")] // Covers T33.
+async fn clone_on_mysql_delivers_nothing_and_the_original_needs_no_coordinator() {
     let url = crate::mysql::SERVER.create_database("gated").unwrap();
     check_clone(async || MySqlDatabase::open(&url).await.unwrap()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t33_clone_of_a_file_delivers_nothing_and_the_original_needs_no_coordinator() {
+#[tokio::test(flavor = "multi_thread")] // Covers T33.
+async fn clone_of_a_file_delivers_nothing_and_the_original_needs_no_coordinator() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("orders.redb");
     let previous = tokio::sync::Mutex::new(None::<RedbDatabase>);

@@ -120,13 +120,13 @@ async fn disconnect_clients<S: SqlStore>(server: &PrivateServer) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d11_postgres_kills_a_cancelled_statement_despite_a_broken_idle_connection() {
+#[tokio::test(flavor = "multi_thread")] // Covers D11.
+async fn postgres_kills_a_cancelled_statement_despite_a_broken_idle_connection() {
     cancel_with_broken_idle_connection::<PostgresDatabase>(&PrivateServer::postgres().unwrap()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d11_mysql_kills_a_cancelled_statement_despite_a_broken_idle_connection() {
+#[tokio::test(flavor = "multi_thread")] // Covers D11.
+async fn mysql_kills_a_cancelled_statement_despite_a_broken_idle_connection() {
     cancel_with_broken_idle_connection::<MySqlDatabase>(&crate::start_mysql().unwrap()).await;
 }
 

@@ -261,8 +261,8 @@ macro_rules! check_both_sides {
 }
 
 /// The server has no two-phase commit settings, and the tables have their own schema.
-#[tokio::test]
-async fn j7_operator_manages_messages_in_postgres() {
+#[tokio::test] // Covers J7.
+async fn operator_manages_messages_in_postgres() {
     let server = PrivateServer::postgres().unwrap();
     server.stop().unwrap();
     server.start_with(&[("max_prepared_transactions", "0")]).unwrap();
@@ -283,8 +283,8 @@ async fn j7_operator_manages_messages_in_postgres() {
     check_both_sides!(cli, store);
 }
 
-#[tokio::test]
-async fn j7_operator_manages_messages_in_mysql() {
+#[tokio::test] // Covers J7.
+async fn operator_manages_messages_in_mysql() {
     let server = crate::start_mysql().unwrap();
     let url = &server.create_database("shop").unwrap();
     let store = MySqlOptions::default().open(url).await.unwrap();

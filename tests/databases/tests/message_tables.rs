@@ -57,8 +57,8 @@ async fn postgres_keeps_the_storage_contracts() {
 
 /// H1: a message is published while a poll of two queues has read the next transaction id for the first. The second one's
 /// bound used to pass it.
-#[tokio::test(flavor = "multi_thread")]
-async fn h1_message_published_during_a_poll_is_not_skipped() {
+#[tokio::test(flavor = "multi_thread")] // Covers H1.
+async fn message_published_during_a_poll_is_not_skipped() {
     let url = crate::postgres::SERVER.create_database("slow_poll").unwrap();
     let store = PostgresDatabase::open(&url).await.unwrap();
     let pause = "ALTER FUNCTION pg_catalog.age(xid) RENAME TO real_age; \

@@ -55,8 +55,8 @@ async fn check_markers<S: ResourceManager>(
     assert_eq!(store.committed(&kept).await.unwrap().len(), 3 * 5 + 1);
 }
 
-#[tokio::test]
-async fn t13_postgres_deletes_all_expired_markers_at_once() {
+#[tokio::test] // Covers T13.
+async fn postgres_deletes_all_expired_markers_at_once() {
     let url = crate::postgres::SERVER.create_database("pruning").unwrap();
     let (store, bytes) = (PostgresDatabase::open(&url).await.unwrap(), |gtid| {
         format!("'\\x{gtid:032x}'")
@@ -65,8 +65,8 @@ async fn t13_postgres_deletes_all_expired_markers_at_once() {
 }
 
 /// The planner would scan a small table, and block on the prepared row.
-#[tokio::test]
-async fn t13_mysql_deletes_all_expired_markers_at_once() {
+#[tokio::test] // Covers T13.
+async fn mysql_deletes_all_expired_markers_at_once() {
     for count in [400, 5_000] {
         let url = crate::mysql::SERVER
             .create_database(&format!("pruning_{count}"))

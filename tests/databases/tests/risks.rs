@@ -130,8 +130,8 @@ async fn skip_a_minute() {
     tokio::time::resume();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t36_asynchronous_standby_rejects_only_the_first_use_for_transactions() {
+#[tokio::test(flavor = "multi_thread")] // Covers T36.
+async fn asynchronous_standby_rejects_only_the_first_use_for_transactions() {
     let transcript = transcript!();
     let (server, coordinator) = (
         PrivateServer::postgres().unwrap(),
@@ -183,8 +183,8 @@ async fn t36_asynchronous_standby_rejects_only_the_first_use_for_transactions() 
     bind(&ordinary).await.unwrap();
 }
 
-#[tokio::test]
-async fn t36_alert_of_a_running_process_follows_the_setting_and_the_acceptance() {
+#[tokio::test] // Covers T36.
+async fn alert_of_a_running_process_follows_the_setting_and_the_acceptance() {
     let (server, coordinator) = (
         PrivateServer::postgres().unwrap(),
         Coordinator::start().await.unwrap(),
@@ -210,8 +210,8 @@ async fn t36_alert_of_a_running_process_follows_the_setting_and_the_acceptance()
     await_count(0).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t36_backup_stream_and_logical_subscriber_are_no_standbys() {
+#[tokio::test(flavor = "multi_thread")] // Covers T36.
+async fn backup_stream_and_logical_subscriber_are_no_standbys() {
     let (server, directory) = (PrivateServer::postgres().unwrap(), tempfile::tempdir().unwrap());
     server.start_with(&[("wal_level", "logical")]).unwrap();
     let (source, copy) = (
@@ -242,8 +242,8 @@ async fn t36_backup_stream_and_logical_subscriber_are_no_standbys() {
     bind(&create_with_owner(&server, "ordinary")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t36_operator_can_accept_a_server_without_fsync() {
+#[tokio::test(flavor = "multi_thread")] // Covers T36.
+async fn operator_can_accept_a_server_without_fsync() {
     let server = PrivateServer::postgres().unwrap();
     server.start_with(&[("fsync", "off")]).unwrap();
     let url = create_with_owner(&server, "shop");
@@ -299,14 +299,14 @@ async fn check_second_name<S: InboxStore>(url: &str, store: &S) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t36_second_name_for_a_topic_is_rejected_until_it_is_declared_on_postgres() {
+#[tokio::test(flavor = "multi_thread")] // Covers T36.
+async fn second_name_for_a_topic_is_rejected_until_it_is_declared_on_postgres() {
     let url = crate::postgres::SERVER.create_database("second_name").unwrap();
     check_second_name(&url, &PostgresDatabase::open(&url).await.unwrap()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t36_second_name_for_a_topic_is_rejected_until_it_is_declared_on_mysql() {
+#[tokio::test(flavor = "multi_thread")] // Covers T36.
+async fn second_name_for_a_topic_is_rejected_until_it_is_declared_on_mysql() {
     let url = crate::mysql::SERVER.create_database("second_name").unwrap();
     check_second_name(&url, &MySqlDatabase::open(&url).await.unwrap()).await;
 }

@@ -97,8 +97,8 @@ async fn mysql_works_with_unusual_defaults() {
 }
 
 /// E2: the marker of a prepared branch is no proof of commit.
-#[tokio::test(flavor = "multi_thread")]
-async fn e2_mysql_connection_that_reads_uncommitted_rows_sees_no_commit() {
+#[tokio::test(flavor = "multi_thread")] // Covers E2.
+async fn mysql_connection_that_reads_uncommitted_rows_sees_no_commit() {
     use synod::resource::{BranchState, ResourceManager as _};
 
     let url = crate::mysql::SERVER.create_database("uncommitted").unwrap();

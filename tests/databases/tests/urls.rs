@@ -63,8 +63,8 @@ async fn host_can_be_a_parameter_as_in_libpq() {
 }
 
 /// sqlx caches the certificate in its connect options.
-#[tokio::test(flavor = "multi_thread")]
-async fn d15_client_certificate_is_read_for_each_login() {
+#[tokio::test(flavor = "multi_thread")] // Covers D15.
+async fn client_certificate_is_read_for_each_login() {
     let (server, directory) = (PrivateServer::postgres().unwrap(), tempfile::tempdir().unwrap());
     let admin = server.create_database("shop").unwrap();
     sql(&admin, "CREATE ROLE shop SUPERUSER LOGIN").await;
@@ -116,8 +116,8 @@ async fn d15_client_certificate_is_read_for_each_login() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d13_branch_that_is_prepared_before_a_switchover_commits_on_the_new_primary() {
+#[tokio::test(flavor = "multi_thread")] // Covers D13.
+async fn branch_that_is_prepared_before_a_switchover_commits_on_the_new_primary() {
     let old = PrivateServer::postgres().unwrap();
     sql(&old.create_database("shop").unwrap(), "CREATE TABLE orders ()").await;
     let new = old.start_standby().unwrap();

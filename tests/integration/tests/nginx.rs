@@ -106,8 +106,8 @@ async fn put_retried_before_the_prepare_takes_effect_once() {
 
 /// Both executions are prepared when the transaction commits. The surviving instance rolls back the one whose
 /// vote was lost.
-#[tokio::test(flavor = "multi_thread")]
-async fn t2_put_retried_after_the_prepare_commits_one_of_two_executions() {
+#[tokio::test(flavor = "multi_thread")] // Covers T2.
+async fn put_retried_after_the_prepare_commits_one_of_two_executions() {
     let crash = crash_during(Method::PUT, "/rows", Failpoint::AfterPrepare).await;
     assert_eq!(crash.requests, ["first, second: 502, 200"]);
     assert_eq!((crash.prepared_at_crash, crash.prepared_at_commit), (1, 2));

@@ -261,8 +261,8 @@ async fn configuration_errors_name_the_cause_but_not_the_password() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d15_uri_is_read_for_each_connection() {
+#[tokio::test(flavor = "multi_thread")] // Covers D15.
+async fn uri_is_read_for_each_connection() {
     let route = Route::declare("rotated", &[]).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     let expired = RABBITMQ.uri().replace(":guest", ":expired");
@@ -509,8 +509,8 @@ async fn source_that_cannot_renew_its_lease_returns_its_messages() {
     assert_eq!(receiver.wait_for_bodies(2).await, ["first", "order"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn h9_poison_message_is_parked_with_the_later_messages_of_its_key() {
+#[tokio::test(flavor = "multi_thread")] // Covers H9.
+async fn poison_message_is_parked_with_the_later_messages_of_its_key() {
     let route = Route::declare("poison", &[]).await;
     let receiver = Receiver::open(database("poison").await, route.name).await;
     let source = receiver.consume(&route).await;

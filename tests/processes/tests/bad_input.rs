@@ -9,8 +9,8 @@ use synod_snapshots::transcript;
 use tonic::Code;
 
 /// J1: replicas of two clusters with mixed-up addresses reject each other and log the reason.
-#[tokio::test]
-async fn j1_replicas_of_another_cluster_are_rejected() {
+#[tokio::test] // Covers J1.
+async fn replicas_of_another_cluster_are_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("orders", directory.path()).await;
     cluster.leader().await;

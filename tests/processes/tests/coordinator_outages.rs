@@ -12,9 +12,9 @@ use tokio::time::{sleep, timeout};
 
 /// I6: the sessions list the replicas in every order and renew at different times, so that some would try the
 /// paused replica again, and some have renewed long before the pause.
-#[tokio::test]
+#[tokio::test] // Covers I6.
 #[ignore = "quiet"]
-async fn i6_leases_survive_a_paused_leader() {
+async fn leases_survive_a_paused_leader() {
     const TTL: Duration = Duration::from_secs(5);
     const SESSION_COUNT: u32 = 24;
     let directory = tempfile::tempdir().unwrap();

@@ -186,8 +186,8 @@ fn check_response(name: &str, gtid: Gtid, is_committed: bool, response: &Transfe
 }
 
 /// T1, B7: at every step, a leader crash only delays the transaction.
-#[tokio::test]
-async fn t1_leader_crash_at_every_step() {
+#[tokio::test] // Covers T1.
+async fn leader_crash_at_every_step() {
     kill_at_every_point(CrashTarget::Leader).await;
 }
 

@@ -100,8 +100,8 @@ fn flip(data: &Path, prefix: &str, offset: u64) {
 
 /// L7, A10: one byte is corrupted in one replica's log, and one in another replica's only checkpoint. After a
 /// restart, both repair the loss from their peers and can then serve all data without the third replica.
-#[tokio::test]
-async fn l7_corrupt_byte_is_repaired_from_peers() {
+#[tokio::test] // Covers L7.
+async fn corrupt_byte_is_repaired_from_peers() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("corrupt", directory.path()).await;
     cluster.leader().await;

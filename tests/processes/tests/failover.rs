@@ -11,8 +11,8 @@ use synod_rigs::process::{Signal, send_signal};
 use synod_rigs::proxy::Proxy;
 use synod_rigs::{STEP_TIMEOUT, assert_fastest_run_within, eventually};
 
-#[tokio::test]
-async fn l12_killed_leader_is_replaced_before_the_election_timeout() {
+#[tokio::test] // Covers L12.
+async fn killed_leader_is_replaced_before_the_election_timeout() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new("killed", directory.path()).with_stable_leader();
     cluster.start_all().await;
@@ -30,8 +30,8 @@ async fn l12_killed_leader_is_replaced_before_the_election_timeout() {
     .await;
 }
 
-#[tokio::test]
-async fn l12_leader_keeps_its_office_when_proxies_reset_its_connections() {
+#[tokio::test] // Covers L12.
+async fn leader_keeps_its_office_when_proxies_reset_its_connections() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new("reset", directory.path()).with_stable_leader();
     let mut proxies = Vec::new();
@@ -59,8 +59,8 @@ async fn l12_leader_keeps_its_office_when_proxies_reset_its_connections() {
 }
 
 /// The connection's keep-alive would take 5 s.
-#[tokio::test]
-async fn l12_call_moves_from_a_paused_leader_to_its_successor() {
+#[tokio::test] // Covers L12.
+async fn call_moves_from_a_paused_leader_to_its_successor() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("paused", directory.path()).await;
     let client = LeaderClient::new(REPLICAS.map(|id| cluster.address(id)), STEP_TIMEOUT);

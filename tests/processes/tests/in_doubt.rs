@@ -58,8 +58,8 @@ async fn in_doubt_commit_resolves_to_logged_outcome() {
 
 /// B7: an operator's abort reaches the log before the commit request. The abort wins and is reported to the
 /// initiator.
-#[tokio::test]
-async fn b7_in_doubt_commit_resolves_to_earlier_abort() {
+#[tokio::test] // Covers B7.
+async fn in_doubt_commit_resolves_to_earlier_abort() {
     let (mut fixture, old, gtid, response) = in_doubt("doubt-abort").await;
     // The paused replica would accept the connection and never respond, so address the new leader directly.
     let leader = fixture.cluster.address(fixture.cluster.leader().await);

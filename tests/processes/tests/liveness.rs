@@ -52,8 +52,8 @@ fn bench(cluster: &Cluster, mut synod: Command) -> ChildProcess {
 
 /// T14: `synod bench` fills the outcome table while a service keeps retrying. Each commit is rejected and
 /// leaves a prepared branch, whose abort does not fit in the table either. The row is nevertheless unlocked.
-#[tokio::test]
-async fn t14_retries_against_full_outcome_table_leave_no_row_locked() {
+#[tokio::test] // Covers T14.
+async fn retries_against_full_outcome_table_leave_no_row_locked() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new("crowded", directory.path());
     let config = directory.path().join("synod.toml");
@@ -140,18 +140,18 @@ async fn commit_after_clocks_were_ahead(days_at_start: u32) -> synod_proto::v1::
 }
 
 /// T14: log time does not follow the clock jump, and `synod status` warns about the clocks.
-#[tokio::test]
+#[tokio::test] // Covers T14.
 #[ignore = "needs libfaketime"]
-async fn t14_cluster_recovers_from_clock_jump_under_load() {
+async fn cluster_recovers_from_clock_jump_under_load() {
     let status = commit_after_clocks_were_ahead(0).await;
     assert!(status.warnings.concat().contains("400 days"), "{status:?}");
 }
 
 /// T14: a new cluster has no log time to check its clocks against, so it trusts them. Its watermark still
 /// lags far enough behind.
-#[tokio::test]
+#[tokio::test] // Covers T14.
 #[ignore = "needs libfaketime"]
-async fn t14_cluster_recovers_from_clocks_ahead_at_bootstrap() {
+async fn cluster_recovers_from_clocks_ahead_at_bootstrap() {
     let status = commit_after_clocks_were_ahead(400).await;
     let now = synod_proto::environment::WallClock::system().now();
     assert!(

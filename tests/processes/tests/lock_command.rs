@@ -87,24 +87,24 @@ async fn wait_for_exit(id: u32) {
     eventually("the daemon exits", async || !is_running(id)).await;
 }
 
-#[tokio::test]
-async fn i15_tree_ends_when_the_holder_is_killed() {
+#[tokio::test] // Covers I15.
+async fn tree_ends_when_the_holder_is_killed() {
     let fixture = LockFixture::start().await;
     let (holder, daemon, _) = fixture.spawn(&fixture.lock("sleep 90")).await;
     holder.kill().await;
     wait_for_exit(daemon).await;
 }
 
-#[tokio::test]
-async fn i15_tree_ends_when_the_supervisor_is_killed() {
+#[tokio::test] // Covers I15.
+async fn tree_ends_when_the_supervisor_is_killed() {
     let fixture = LockFixture::start().await;
     let (mut holder, daemon, supervisor) = fixture.spawn(&fixture.lock("sleep 90")).await;
     send_signal(supervisor, Signal::KILL);
     assert_eq!((holder.wait().await, is_running(daemon)), (Some(128 + 9), false));
 }
 
-#[tokio::test]
-async fn i15_tree_ends_before_the_lock_is_released() {
+#[tokio::test] // Covers I15.
+async fn tree_ends_before_the_lock_is_released() {
     let fixture = LockFixture::start().await;
     let (mut holder, daemon, _) = fixture.spawn(&fixture.lock("read line; exit 7")).await;
     let mut next = command("synod");
@@ -117,8 +117,8 @@ async fn i15_tree_ends_before_the_lock_is_released() {
 }
 
 /// When its time expires, `timeout` signals its child and then its whole process group.
-#[tokio::test]
-async fn i15_tree_ends_under_timeout() {
+#[tokio::test] // Covers I15.
+async fn tree_ends_under_timeout() {
     for signal in ["TERM", "KILL"] {
         let fixture = LockFixture::start().await;
         let line = format!("timeout --signal {signal} 90 {}", fixture.lock("sleep 90"));
@@ -128,8 +128,8 @@ async fn i15_tree_ends_under_timeout() {
     }
 }
 
-#[tokio::test]
-async fn i15_tree_ends_when_the_lock_is_lost_at_a_terminal() {
+#[tokio::test] // Covers I15.
+async fn tree_ends_when_the_lock_is_lost_at_a_terminal() {
     let fixture = LockFixture::start().await;
     let lock = fixture.lock("read line </dev/tty; echo got $line; sleep 90");
     std::fs::write(fixture.directory.path().join("lock.sh"), lock).unwrap();

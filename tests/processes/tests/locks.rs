@@ -79,8 +79,8 @@ async fn release_wakes_one_of_a_thousand_waiters() {
 
 /// I5, I6, I10: a holder that cannot reach the coordinator expires its lease by its own clock before another
 /// client can acquire the lock.
-#[tokio::test]
-async fn i6_i10_lock_expires_locally_without_coordinator() {
+#[tokio::test] // Covers I6, I10.
+async fn lock_expires_locally_without_coordinator() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("cut-off", directory.path()).await;
     let participant = cluster.participant().await;

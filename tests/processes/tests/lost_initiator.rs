@@ -45,8 +45,8 @@ async fn assert_commits(mut fixture: BankFixture, transfer: PendingTransfer) {
     assert_eq!(committed, BTreeSet::from(["t".to_owned()]));
 }
 
-#[tokio::test]
-async fn t17_killed_initiator_releases_prepared_branches_before_the_deadline() {
+#[tokio::test] // Covers T17.
+async fn killed_initiator_releases_prepared_branches_before_the_deadline() {
     let mut fixture = BankFixture::with_stable_leader("lost-initiator").await;
     fixture.start_services().await;
     let (gtid, _transfer) = prepare(&mut fixture).await;
@@ -62,8 +62,8 @@ async fn t17_killed_initiator_releases_prepared_branches_before_the_deadline() {
 }
 
 /// The leader's keep-alive ends the session of a paused process.
-#[tokio::test]
-async fn t17_paused_initiator_releases_prepared_branches_before_the_deadline() {
+#[tokio::test] // Covers T17.
+async fn paused_initiator_releases_prepared_branches_before_the_deadline() {
     let mut fixture = BankFixture::with_stable_leader("paused-initiator").await;
     fixture.start_services().await;
     let (_, transfer) = prepare(&mut fixture).await;
@@ -80,8 +80,8 @@ async fn t17_paused_initiator_releases_prepared_branches_before_the_deadline() {
 }
 
 /// A shared branch is not prepared, so it never inquires.
-#[tokio::test]
-async fn t17_killed_initiator_releases_shared_branches_before_the_deadline() {
+#[tokio::test] // Covers T17.
+async fn killed_initiator_releases_shared_branches_before_the_deadline() {
     let mut fixture = BankFixture::with_stable_leader("lost-shared").await;
     fixture.destination.shared_branch_idle_timeout = Some(Duration::from_millis(MAX_DEADLINE_MS));
     fixture.start_services().await;
@@ -97,8 +97,8 @@ async fn t17_killed_initiator_releases_shared_branches_before_the_deadline() {
     .await;
 }
 
-#[tokio::test]
-async fn t17_slow_initiator_commits_after_a_leader_change() {
+#[tokio::test] // Covers T17.
+async fn slow_initiator_commits_after_a_leader_change() {
     let mut fixture = BankFixture::start("slow-initiator").await;
     let (gtid, transfer) = prepare(&mut fixture).await;
     wait_for_inquiry(&fixture, gtid).await;
@@ -111,8 +111,8 @@ async fn t17_slow_initiator_commits_after_a_leader_change() {
 }
 
 /// The initiator is paused, so the new leader never has a session with it.
-#[tokio::test]
-async fn t17_initiator_without_a_session_at_this_leader_keeps_its_deadline() {
+#[tokio::test] // Covers T17.
+async fn initiator_without_a_session_at_this_leader_keeps_its_deadline() {
     let mut fixture = BankFixture::start("absent-initiator").await;
     let (gtid, transfer) = prepare(&mut fixture).await;
     fixture.source.signal(Signal::STOP);
@@ -125,8 +125,8 @@ async fn t17_initiator_without_a_session_at_this_leader_keeps_its_deadline() {
 }
 
 /// The lost log may have committed the transaction.
-#[tokio::test]
-async fn t17_transaction_that_a_restore_may_have_lost_outlives_its_initiator() {
+#[tokio::test] // Covers T17.
+async fn transaction_that_a_restore_may_have_lost_outlives_its_initiator() {
     let mut fixture = BankFixture::start("lost-restored").await;
     let backup = fixture.path().join("backup.state");
     let (code, _) = fixture

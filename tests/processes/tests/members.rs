@@ -21,8 +21,8 @@ fn copy_directory(from: &Path, to: &Path) {
 
 /// L10: clones of two running replicas' data directories are started on other addresses. The clones must
 /// wait, and the originals continue undisturbed, even after a restart.
-#[tokio::test]
-async fn l10_cloned_replicas_do_not_disturb_originals() {
+#[tokio::test] // Covers L10.
+async fn cloned_replicas_do_not_disturb_originals() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new("copied", directory.path()).with_stable_leader();
     cluster.start_all().await;
@@ -61,8 +61,8 @@ async fn l10_cloned_replicas_do_not_disturb_originals() {
 
 /// L10, A12: a replica's data directory is rolled back to an older copy that lacks its latest promises. The
 /// replica does not vote until it is readmitted, and then counts toward the quorum.
-#[tokio::test]
-async fn l10_rolled_back_data_directory_requires_readmission() {
+#[tokio::test] // Covers L10.
+async fn rolled_back_data_directory_requires_readmission() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("put-back", directory.path()).await;
     let leader = cluster.leader().await;
@@ -155,8 +155,8 @@ impl BenchLoad {
 
 /// L10: a follower loses its disk under load and is readmitted. The leader then crashes, and a majority
 /// remains only because the follower counts again.
-#[tokio::test]
-async fn l10_wiped_replica_counts_toward_quorum_after_readmission() {
+#[tokio::test] // Covers L10.
+async fn wiped_replica_counts_toward_quorum_after_readmission() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("wiped", directory.path()).await;
     let leader = cluster.leader().await;
@@ -170,8 +170,8 @@ async fn l10_wiped_replica_counts_toward_quorum_after_readmission() {
 }
 
 /// Under load, each replica in turn gets an empty disk, as if its machine had been replaced.
-#[tokio::test]
-async fn l10_all_replicas_are_replaced_under_load() {
+#[tokio::test] // Covers L10.
+async fn all_replicas_are_replaced_under_load() {
     assert_fastest_run_within(Duration::from_secs(3), replace_all_replicas).await;
 }
 
@@ -195,8 +195,8 @@ async fn replace_all_replicas() -> Duration {
 
 /// L10: a data directory is lost before all replicas have started for the first time, and the replica is
 /// readmitted.
-#[tokio::test]
-async fn l10_replica_wiped_during_bootstrap_is_readmitted() {
+#[tokio::test] // Covers L10.
+async fn replica_wiped_during_bootstrap_is_readmitted() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new("emptied", directory.path());
     cluster.start_replica(1).await;
@@ -270,9 +270,9 @@ async fn leader_transfer_under_load_aborts_nothing() {
 /// L6: under load, a cluster migrates to new machines with new replica ids. A random replica is killed during
 /// each replacement, and the new replica is killed after it. Finally the new replicas restart with a
 /// configuration that lists none of the old ones.
-#[tokio::test]
+#[tokio::test] // Covers L6.
 #[ignore = "quiet"]
-async fn l6_cluster_migrates_to_new_machines_under_load() {
+async fn cluster_migrates_to_new_machines_under_load() {
     assert_fastest_run_within(Duration::from_secs(3), migrate_cluster).await;
 }
 

@@ -67,8 +67,8 @@ const MIN_CRASH_COUNT: usize = 12;
 /// H9: a message crashes its consumer's process whenever its handler starts, and the deliveries in flight
 /// fail with it. As long as the process keeps being restarted, every other message is applied
 /// before the crashing one becomes a dead letter.
-#[tokio::test]
-async fn h9_message_that_crashes_consumer_blocks_no_other_key() {
+#[tokio::test] // Covers H9.
+async fn message_that_crashes_consumer_blocks_no_other_key() {
     let directory = tempfile::tempdir().unwrap();
     let mut receiver = MessageService::receiver(directory.path());
     let mut sender = MessageService::sender("orders", directory.path(), &receiver, 1);
@@ -101,8 +101,8 @@ async fn h9_message_that_crashes_consumer_blocks_no_other_key() {
 
 /// H9: a message crashes the process that runs both its handler and its relay, which therefore cannot record the
 /// failure afterwards. It becomes a dead letter nevertheless, and every other message is applied.
-#[tokio::test]
-async fn h9_message_that_crashes_its_own_relay_becomes_a_dead_letter() {
+#[tokio::test] // Covers H9.
+async fn message_that_crashes_its_own_relay_becomes_a_dead_letter() {
     let directory = tempfile::tempdir().unwrap();
     let absent = MessageService::receiver(directory.path());
     let mut sender = MessageService::sender("orders", directory.path(), &absent, 1);

@@ -1,6 +1,6 @@
 //! Checks that the tests and source paths that the documents name exist, and that their lists match the code.
 
-use crate::support::{assert_no_errors, files, read, root, section, table_rows, test_names};
+use crate::support::{assert_no_errors, files, read, root, section, table_rows, test_functions};
 
 /// Inline code that starts with one of these is a path from the root of the repository.
 const PATH_PREFIXES: [&str; 5] = ["coordinator/", "examples/", "participant/", "proto/", "tests/"];
@@ -185,7 +185,11 @@ fn check_rows(rows: &[Vec<&str>]) -> Vec<String> {
             errors.push(format!("no test: {subject}"));
         }
         for (name, path) in links(tests) {
-            if !test_names(&read(format!("tests/{path}"))).contains(&name.trim_matches('`')) {
+            let source = read(format!("tests/{path}"));
+            if !test_functions(&source)
+                .iter()
+                .any(|test| test.name == name.trim_matches('`'))
+            {
                 errors.push(format!("{path} has no test {name} that runs: {subject}"));
             }
         }

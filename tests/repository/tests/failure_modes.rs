@@ -1,10 +1,10 @@
 //! Checks that tests cover the failure modes in `tests/FAILURE_MODES.md` and the rules in
 //! `coordinator/docs/protocol.md`.
 //!
-//! A test covers an id by having it as a prefix of its name: `d2_d3_prepared_branch_survives…` covers D2 and
-//! D3. A failure mode without a test must be marked as such, and listed in `tests/README.md`.
+//! A test names the ids that it covers after its attribute: `#[test] // Covers D2, D3.` A failure mode without a test must be
+//! marked as a limit, and listed in `tests/README.md`.
 
-use crate::support::{assert_no_errors, files, read, root, section, table_rows, test_names};
+use crate::support::{assert_no_errors, files, read, root, section, table_rows, test_functions};
 use std::collections::BTreeSet;
 
 /// The letter of each group of failure modes, and the number of ids in it.
@@ -37,8 +37,6 @@ struct FailureMode {
 enum Coverage {
     Test,
     Limit,
-    /// The failure mode belongs to this feature, which does not exist yet.
-    Future(String),
 }
 
 #[test]
@@ -51,11 +49,7 @@ fn every_failure_mode_has_one_row() {
 fn every_failure_mode_has_a_test_or_is_listed_in_the_readme() {
     let tested = tested_ids();
     let readme = read("tests/README.md");
-    // Line breaks may fall inside the name of a feature.
-    let words: Vec<&str> = section(&readme, "Known failure modes")
-        .split_whitespace()
-        .collect();
-    let untested = words.join(" ");
+    let untested = section(&readme, "Known failure modes");
     let mut errors = Vec::new();
     for row in failure_modes() {
         let label = &row.label;
@@ -64,15 +58,10 @@ fn every_failure_mode_has_a_test_or_is_listed_in_the_readme() {
             .any(|word| word == label);
         match &row.coverage {
             Coverage::Test if !row.ids().iter().all(|id| tested.contains(id)) => {
-                errors.push(format!("{label}: no test has this id as a prefix"));
+                errors.push(format!("{label}: no test covers this id"));
             }
             Coverage::Limit if !is_listed => {
                 errors.push(format!("{label}: this limit is not listed in tests/README.md"));
-            }
-            Coverage::Future(feature) if !is_listed || !untested.contains(feature) => {
-                errors.push(format!(
-                    "{label}: not listed with \"{feature}\" in tests/README.md"
-                ));
             }
             _ => {}
         }
@@ -99,7 +88,7 @@ fn every_rule_has_one_section_a_source_file_and_a_test() {
             errors.push(format!("{id}: names no source file"));
         }
         if !tested.contains(id) {
-            errors.push(format!("{id}: no test has this id as a prefix"));
+            errors.push(format!("{id}: no test covers this id"));
         }
         ids.push(id.to_owned());
     }
@@ -108,16 +97,15 @@ fn every_rule_has_one_section_a_source_file_and_a_test() {
 }
 
 #[test]
-fn only_prefixes_of_tests_that_run_count() {
+fn only_tests_that_run_cover_an_id() {
     let source = [
-        "#[test]\nfn a1_b12_two_prefixes_and_c3_in_the_middle() {}",
-        "#[tokio::test(flavor = \"multi_thread\")]\n// A comment.\nasync fn d4_asynchronous() {}",
-        "#[test]\n#[ignore = \"run by `d4_asynchronous`\"]\nfn e5_ignored() {}",
-        "fn f5_helper() {}",
+        "#[test] // Covers X1, X12.\nfn two_ids() {}",
+        "#[tokio::test(flavor = \"multi_thread\")] // Covers X4.\n// A comment.\nasync fn asynchronous() {}",
+        "#[test] // Covers X5.\n#[ignore = \"run by `asynchronous`\"]\nfn ignored() {}",
+        "// Covers X6.\nfn helper() {}",
     ]
     .join("\n");
-    let ids: Vec<String> = test_names(&source).into_iter().flat_map(prefixes).collect();
-    assert_eq!(ids, ["A1", "B12", "D4"]);
+    assert_eq!(Vec::from_iter(covered_ids(&source)), ["X1", "X12", "X4"]);
 }
 
 impl FailureMode {
@@ -138,11 +126,10 @@ fn failure_modes() -> Vec<FailureMode> {
         let [label, _, _, coverage] = cells[..] else {
             panic!("expected four cells: {cells:?}");
         };
-        let coverage = match (coverage, coverage.strip_prefix("future: ")) {
-            ("test", _) => Coverage::Test,
-            ("limit", _) => Coverage::Limit,
-            (_, Some(feature)) => Coverage::Future(feature.to_owned()),
-            _ => panic!("{label}: expected `test`, `limit` or `future: FEATURE`, found `{coverage}`"),
+        let coverage = match coverage {
+            "test" => Coverage::Test,
+            "limit" => Coverage::Limit,
+            _ => panic!("{label}: expected `test` or `limit`, found `{coverage}`"),
         };
         let label = label.to_owned();
         FailureMode { label, coverage }
@@ -153,21 +140,21 @@ fn failure_modes() -> Vec<FailureMode> {
         .collect()
 }
 
-/// Returns every id that is a prefix of a test that runs.
+/// Returns every id that a test covers.
 fn tested_ids() -> BTreeSet<String> {
     let mut ids = BTreeSet::new();
     for directory in SOURCE_DIRECTORIES {
         for path in files(&root().join(directory), "rs") {
-            ids.extend(test_names(&read(path)).into_iter().flat_map(prefixes));
+            ids.extend(covered_ids(&read(path)).map(str::to_owned));
         }
     }
     ids
 }
 
-/// Returns the ids at the start of a test's name, in upper case.
-fn prefixes(name: &str) -> impl Iterator<Item = String> {
-    let ids = name.split('_').take_while(|word| parse_id(word).is_some());
-    ids.map(str::to_uppercase)
+fn covered_ids(source: &str) -> impl Iterator<Item = &str> {
+    test_functions(source)
+        .into_iter()
+        .flat_map(|test| test.covered_ids)
 }
 
 /// Splits an id such as `A7` into its letter and number.

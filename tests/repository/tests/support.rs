@@ -27,25 +27,36 @@ pub(crate) fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Returns the names of the functions in Rust source code that have a test attribute and belong to a tier.
-/// Tests that a macro generates are not found.
-pub(crate) fn test_names(source: &str) -> Vec<&str> {
-    let mut names = Vec::new();
-    let (mut is_test, mut is_ignored) = (false, false);
+pub(crate) struct TestFunction<'source> {
+    pub(crate) name: &'source str,
+    /// The ids in the comment after its attribute: `#[test] // Covers C3, T9.`
+    pub(crate) covered_ids: Vec<&'source str>,
+}
+
+/// Returns the functions in Rust source code that have a test attribute and belong to a tier. Tests that a macro generates are
+/// not found.
+pub(crate) fn test_functions(source: &str) -> Vec<TestFunction<'_>> {
+    let mut tests = Vec::new();
+    let (mut attribute, mut is_ignored) = (None, false);
     for line in source.lines().map(str::trim) {
-        if line.starts_with("#[") || line.starts_with("//") {
-            is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
+        if line.starts_with("#[test]") || line.starts_with("#[tokio::test") {
+            attribute = Some(line);
+        } else if line.starts_with("#[") || line.starts_with("//") {
             // Any other reason names a tier, or `./tests/run` rejects it.
             is_ignored |= line.starts_with("#[ignore = \"run by");
-            continue;
+        } else if let (Some(attribute), false) = (attribute.take(), std::mem::take(&mut is_ignored))
+            && let Some((_, signature)) = line.split_once("fn ")
+        {
+            let ids = attribute.split("// Covers ").skip(1);
+            tests.push(TestFunction {
+                name: signature.split(['(', '<']).next().expect("a name"),
+                covered_ids: ids
+                    .flat_map(|ids| ids.trim_end_matches('.').split(", "))
+                    .collect(),
+            });
         }
-        if is_test && !is_ignored {
-            let signature = line.split_once("fn ").map(|(_, signature)| signature);
-            names.extend(signature.and_then(|signature| signature.split(['(', '<']).next()));
-        }
-        (is_test, is_ignored) = (false, false);
     }
-    names
+    tests
 }
 
 /// Returns the body of a second-level Markdown section, including its subsections.

@@ -120,15 +120,15 @@ async fn check_contended_bank(engine: Engine) {
     assert_eq!(sum, 0);
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T28.
 #[ignore = "harness"]
-async fn t28_contended_bank_keeps_its_sum_and_its_progress_under_kills() {
+async fn contended_bank_keeps_its_sum_and_its_progress_under_kills() {
     check_contended_bank(Engine::Postgres).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T28.
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn t28_contended_bank_keeps_its_sum_and_its_progress_under_kills_on_mysql() {
+async fn contended_bank_keeps_its_sum_and_its_progress_under_kills_on_mysql() {
     // MariaDB has only the timeout for row locks.
     if mysql() == Engine::MySql {
         check_contended_bank(Engine::MySql).await;
@@ -199,9 +199,9 @@ async fn agent_without_access_to_the_lock_views_warns_once_and_serves_on_mysql()
 }
 
 /// The first call takes the gap lock that a page split can give it by chance.
-#[tokio::test]
+#[tokio::test] // Covers T28.
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn t28_commit_marker_behind_a_siblings_gap_lock_is_retryable_on_mysql() {
+async fn commit_marker_behind_a_siblings_gap_lock_is_retryable_on_mysql() {
     if mysql() != Engine::MySql {
         return;
     }

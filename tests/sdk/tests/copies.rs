@@ -30,9 +30,9 @@ async fn expect_rejection(world: &World, url: &str, arguments: &[&str], remedies
     assert!(matches!(readiness, None | Some(503)), "{readiness:?}");
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T33.
 #[ignore = "harness"]
-async fn t33_agent_is_not_ready_on_a_clone_or_on_a_copy() {
+async fn agent_is_not_ready_on_a_clone_or_on_a_copy() {
     let mut world = World::without_apps(adapter(Engine::Postgres)).await;
     for agent in world.agents.iter_mut().filter_map(Option::take) {
         agent.kill().await;

@@ -120,15 +120,15 @@ async fn check_rotation(engine: Engine) {
     }
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T24.
 #[ignore = "harness"]
-async fn t24_agent_finishes_and_terminates_the_work_of_another_login_on_postgres() {
+async fn agent_finishes_and_terminates_the_work_of_another_login_on_postgres() {
     check_rotation(Engine::Postgres).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T24.
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn t24_agent_finishes_and_terminates_the_work_of_another_login_on_mysql() {
+async fn agent_finishes_and_terminates_the_work_of_another_login_on_mysql() {
     check_rotation(mysql()).await;
 }
 

@@ -9,9 +9,9 @@ use synod_sdk_tests::{Engine, World, standby};
 
 use crate::adapter;
 
-#[tokio::test]
+#[tokio::test] // Covers T25.
 #[ignore = "needs PostgreSQL"]
-async fn t25_agent_reports_only_what_the_standby_has() {
+async fn agent_reports_only_what_the_standby_has() {
     let mut world = World::without_apps(adapter(Engine::Postgres)).await;
     scripts_raise_synchronous_commit(&world).await;
 

@@ -439,15 +439,15 @@ async fn check_full_server(engine: Engine) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers D14.
 #[ignore = "harness"]
-async fn d14_agent_commits_and_stays_ready_while_no_login_succeeds_on_postgres() {
+async fn agent_commits_and_stays_ready_while_no_login_succeeds_on_postgres() {
     check_full_server(Engine::Postgres).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers D14.
 #[ignore = "needs MariaDB"]
-async fn d14_agent_commits_and_stays_ready_while_no_login_succeeds_on_mysql() {
+async fn agent_commits_and_stays_ready_while_no_login_succeeds_on_mysql() {
     check_full_server(mysql()).await;
 }
 
@@ -518,15 +518,15 @@ async fn check_shared_topic(engine: Engine) {
     check_effects(&fleet.url, count, KEY_COUNT).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers H10.
 #[ignore = "harness"]
-async fn h10_instances_share_a_topic_in_order_while_they_join_pause_die_and_drain_on_postgres() {
+async fn instances_share_a_topic_in_order_while_they_join_pause_die_and_drain_on_postgres() {
     check_shared_topic(Engine::Postgres).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers H10.
 #[ignore = "needs MariaDB"]
-async fn h10_instances_share_a_topic_in_order_while_they_join_pause_die_and_drain_on_mysql() {
+async fn instances_share_a_topic_in_order_while_they_join_pause_die_and_drain_on_mysql() {
     check_shared_topic(mysql()).await;
 }
 

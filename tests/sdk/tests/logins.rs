@@ -116,9 +116,9 @@ async fn start_postgres() -> PrivateServer {
     server
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers T25.
 #[ignore = "harness"]
-async fn t25_agent_is_not_ready_while_it_cannot_see_a_new_synchronous_standby() {
+async fn agent_is_not_ready_while_it_cannot_see_a_new_synchronous_standby() {
     let server = start_postgres().await;
     let relay = Relay::start(
         &format!("postgres://shop:hunter1@{}/orders", server.address()),
@@ -132,9 +132,9 @@ async fn t25_agent_is_not_ready_while_it_cannot_see_a_new_synchronous_standby() 
     relay.wait_for_readiness(200).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers D15.
 #[ignore = "harness"]
-async fn d15_agent_follows_rotated_secrets_and_is_not_ready_while_logins_fail() {
+async fn agent_follows_rotated_secrets_and_is_not_ready_while_logins_fail() {
     let server = start_postgres().await;
     let url = |login| format!("postgres://{login}@{}/orders", server.address());
     let mut relay = Relay::start(&url("shop"), "*:*:*:shop:hunter1").await;
@@ -179,9 +179,9 @@ async fn d15_agent_follows_rotated_secrets_and_is_not_ready_while_logins_fail() 
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers D13.
 #[ignore = "harness"]
-async fn d13_agent_and_cli_follow_switchovers_past_a_silent_host() {
+async fn agent_and_cli_follow_switchovers_past_a_silent_host() {
     let first = start_postgres().await;
     let second = first.start_standby().unwrap();
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -212,9 +212,9 @@ async fn d13_agent_and_cli_follow_switchovers_past_a_silent_host() {
     }
 }
 
-#[tokio::test]
+#[tokio::test] // Covers D15.
 #[ignore = "harness"]
-async fn d15_agent_reads_its_token_for_each_client() {
+async fn agent_reads_its_token_for_each_client() {
     let (server, directory) = (PrivateServer::postgres().unwrap(), tempfile::tempdir().unwrap());
     let (file, old, new) = (
         directory.path().join("token"),
@@ -263,9 +263,9 @@ async fn authenticate(address: &str, token: &str) -> Option<Value> {
         .cloned()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers D15.
 #[ignore = "harness"]
-async fn d15_console_follows_a_rotated_password_and_secret() {
+async fn console_follows_a_rotated_password_and_secret() {
     let server = start_postgres().await;
     let url = |password| {
         format!(
@@ -317,9 +317,9 @@ async fn d15_console_follows_a_rotated_password_and_secret() {
     wait_for_text(secrets[1], "renamed").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers D13.
 #[ignore = "harness"]
-async fn d13_agent_hands_out_no_message_while_postgres_is_read_only() {
+async fn agent_hands_out_no_message_while_postgres_is_read_only() {
     let server = start_postgres().await;
     check_read_only(&server, async |value| {
         run(
@@ -332,9 +332,9 @@ async fn d13_agent_hands_out_no_message_while_postgres_is_read_only() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers D13.
 #[ignore = "needs MariaDB"]
-async fn d13_agent_hands_out_no_message_while_read_only_on_mysql() {
+async fn agent_hands_out_no_message_while_read_only_on_mysql() {
     let server = match crate::mysql() {
         synod_sdk_tests::Engine::MySql => PrivateServer::mysql().unwrap(),
         _ => PrivateServer::mariadb().unwrap(),

@@ -94,9 +94,9 @@ fn mysql() -> Engine {
     std::env::var_os("SYNOD_TEST_MYSQL").map_or(Engine::MariaDb, |_| Engine::MySql)
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T24.
 #[ignore = "needs PostgreSQL"]
-async fn t24_agent_serves_an_sdk_on_postgres() {
+async fn agent_serves_an_sdk_on_postgres() {
     let mut world = World::start(adapter(Engine::Postgres)).await;
     rules::check_all(&world).await;
     round_trips::check_agent(&mut world).await;
@@ -106,9 +106,9 @@ async fn t24_agent_serves_an_sdk_on_postgres() {
     deadlocks::check(&mut world).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T24.
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn t24_agent_serves_an_sdk_on_mysql() {
+async fn agent_serves_an_sdk_on_mysql() {
     let mut world = World::start(adapter(mysql())).await;
     rules::check_all(&world).await;
     round_trips::check_agent(&mut world).await;
@@ -116,15 +116,15 @@ async fn t24_agent_serves_an_sdk_on_mysql() {
     deadlocks::check(&mut world).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T24.
 #[ignore = "harness"]
-async fn t24_random_faults_leave_the_ledgers_equal_on_postgres() {
+async fn random_faults_leave_the_ledgers_equal_on_postgres() {
     faults::check_at_random(&mut World::start(adapter(Engine::Postgres)).await, 6).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T24.
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn t24_random_faults_leave_the_ledgers_equal_on_mysql() {
+async fn random_faults_leave_the_ledgers_equal_on_mysql() {
     faults::check_at_random(&mut World::start(adapter(mysql())).await, 6).await;
 }
 
@@ -154,27 +154,27 @@ async fn transactional_handlers_take_effect_once_under_faults_on_mysql() {
     transactional_consumers::check_faults_around_the_commit(&mut world).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T39.
 #[ignore = "long"]
-async fn t39_ten_thousand_messages_take_effect_once_and_in_order_under_faults() {
+async fn ten_thousand_messages_take_effect_once_and_in_order_under_faults() {
     backlog::check_under_faults(&mut World::start(adapter(Engine::Postgres)).await, 10_000).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T24.
 #[ignore = "harness"]
-async fn t24_agent_can_fail_at_each_point() {
+async fn agent_can_fail_at_each_point() {
     faults::check_each_point(&mut World::start(adapter(Engine::Postgres)).await, Party::Agent).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T24.
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn t24_agent_can_fail_at_each_point_on_mysql() {
+async fn agent_can_fail_at_each_point_on_mysql() {
     faults::check_each_point(&mut World::start(adapter(mysql())).await, Party::Agent).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T24.
 #[ignore = "long"]
-async fn t24_every_party_can_fail_at_each_point() {
+async fn every_party_can_fail_at_each_point() {
     for engine in [Engine::Postgres, mysql()] {
         for party in [Party::Application, Party::Agent, Party::Leader, Party::Database] {
             faults::check_each_point(&mut World::start(adapter(engine)).await, party).await;
@@ -182,9 +182,9 @@ async fn t24_every_party_can_fail_at_each_point() {
     }
 }
 
-#[tokio::test]
+#[tokio::test] // Covers C17.
 #[ignore = "harness"]
-async fn c17_command_reports_each_case_for_a_users_adapter() {
+async fn command_reports_each_case_for_a_users_adapter() {
     let mut check = command("sdk_rules");
     check
         .args(["postgres", "1", "3", "4", "--integration=keeps-handle", "--"])
@@ -197,9 +197,9 @@ async fn c17_command_reports_each_case_for_a_users_adapter() {
     assert!(!output.status.success());
 }
 
-#[tokio::test]
+#[tokio::test] // Covers C17.
 #[ignore = "harness"]
-async fn c17_harness_rejects_an_adapter_that_breaks_any_rule() {
+async fn harness_rejects_an_adapter_that_breaks_any_rule() {
     assert!((1..=rules::RULE_COUNT).all(|rule| DEFECTS.iter().any(|defect| defect.0 == rule)));
     let mut world = World::without_apps(adapter(Engine::Postgres)).await;
     for (rule, defect) in DEFECTS {
@@ -218,9 +218,9 @@ async fn c17_harness_rejects_an_adapter_that_breaks_any_rule() {
     }
 }
 
-#[tokio::test]
+#[tokio::test] // Covers C17.
 #[ignore = "harness"]
-async fn c17_harness_rejects_an_adapter_that_drops_the_end_of_a_batch() {
+async fn harness_rejects_an_adapter_that_drops_the_end_of_a_batch() {
     let adapter = Adapter {
         integration: "drops-end-of-batch",
         ..adapter(Engine::Postgres)

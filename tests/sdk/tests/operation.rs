@@ -166,9 +166,9 @@ async fn agent_does_not_start_without_a_name() {
     assert_eq!(output.status.code(), Some(3));
 }
 
-#[tokio::test]
+#[tokio::test] // Covers H6.
 #[ignore = "needs PostgreSQL"]
-async fn h6_declared_subscription_keeps_messages_until_its_consumer_starts() {
+async fn declared_subscription_keeps_messages_until_its_consumer_starts() {
     let (server, directory) = (PrivateServer::postgres().unwrap(), tempfile::tempdir().unwrap());
     let url = server.create_database("shop").unwrap();
     let start = async |name: &str, variables: &[(&str, &str)]| {
@@ -335,9 +335,9 @@ async fn agent_under_load_stays_within_its_default_connections() {
     }
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T16.
 #[ignore = "needs PostgreSQL"]
-async fn t16_visibility_timeout_lets_a_commit_wait_for_a_slow_database() {
+async fn visibility_timeout_lets_a_commit_wait_for_a_slow_database() {
     let mut world = World::without_apps(crate::adapter(Engine::Postgres)).await;
     let variables = [("SYNOD_VISIBILITY_TIMEOUT_MS", "60000")];
     let proxy = world.proxy_first_agent_with(&variables).await;

@@ -47,21 +47,21 @@ async fn check_late_locks(engine: Engine, set_level: &str, is_snapshot_at_begin:
     }
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T32.
 #[ignore = "needs PostgreSQL"]
-async fn t32_lock_after_a_snapshot_fails_on_postgres() {
+async fn lock_after_a_snapshot_fails_on_postgres() {
     check_late_locks(Engine::Postgres, "BEGIN ISOLATION LEVEL", true).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T32.
 #[ignore = "needs MariaDB"]
-async fn t32_lock_after_a_snapshot_fails_on_mariadb() {
+async fn lock_after_a_snapshot_fails_on_mariadb() {
     check_late_locks(Engine::MariaDb, "SET SESSION TRANSACTION ISOLATION LEVEL", false).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T16.
 #[ignore = "needs PostgreSQL"]
-async fn t16_commit_outlasts_the_takeover_from_a_paused_or_killed_callee() {
+async fn commit_outlasts_the_takeover_from_a_paused_or_killed_callee() {
     let mut world = World::start(adapter(Engine::Postgres)).await;
     let initiator = world.cluster.participant().await;
     for (id, signal) in [("paused", Signal::STOP), ("killed", Signal::KILL)] {
@@ -84,9 +84,9 @@ async fn t16_commit_outlasts_the_takeover_from_a_paused_or_killed_callee() {
     }
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T31.
 #[ignore = "needs PostgreSQL"]
-async fn t31_timeline_has_no_parameter_of_a_callees_statement() {
+async fn timeline_has_no_parameter_of_a_callees_statement() {
     let world = World::start(adapter(Engine::Postgres)).await;
     let initiator = world.cluster.participant().await;
     let txn = initiator.begin();

@@ -74,9 +74,9 @@ async fn check_application_has_time_to_roll_back(world: &World) {
     futures::future::join_all(cases.map(check)).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T24.
 #[ignore = "needs PostgreSQL"]
-async fn t24_agent_believes_no_client() {
+async fn agent_believes_no_client() {
     let world = World::without_apps(adapter(Engine::Postgres)).await;
     let (url, end) = (world.login_url(0, "a"), json!({ "op": "end" }));
     check_application_has_time_to_roll_back(&world).await;
@@ -116,9 +116,9 @@ async fn t24_agent_believes_no_client() {
     assert_eq!(world.ledgers("").await, [vec!["healthy"], vec![]]);
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T24.
 #[ignore = "needs PostgreSQL"]
-async fn t24_message_stays_without_its_row_or_the_receipt_of_its_attempt() {
+async fn message_stays_without_its_row_or_the_receipt_of_its_attempt() {
     let world = World::without_apps(adapter(Engine::Postgres)).await;
     let subscription = json!({ "database": "a", "topic": "own" });
     let mut worker = Worker::subscribe(&world.socket(0), subscription).await.0;
@@ -139,8 +139,8 @@ async fn t24_message_stays_without_its_row_or_the_receipt_of_its_attempt() {
     }
 }
 
-#[test]
-fn t24_schema_rejects_what_the_protocol_does_not_have() {
+#[test] // Covers T24.
+fn schema_rejects_what_the_protocol_does_not_have() {
     let request = json!({ "seq": 2, "op": "lock", "name": "stock" });
     schema::check_request(&request).unwrap();
     schema::check_reply(&request, &json!({ "seq": 2, "token": "7" })).unwrap();
@@ -162,9 +162,9 @@ fn t24_schema_rejects_what_the_protocol_does_not_have() {
 }
 
 /// A callee's scope used to end at its deadline, with a reply to an `end` that the application had not sent.
-#[tokio::test]
+#[tokio::test] // Covers T24.
 #[ignore = "needs PostgreSQL"]
-async fn t24_request_that_waits_until_the_deadline_gets_one_reply() {
+async fn request_that_waits_until_the_deadline_gets_one_reply() {
     let mut world = World::without_apps(adapter(Engine::Postgres)).await;
     let proxy = world.proxy_first_agent().await;
     proxy.stall(|_| true);
@@ -236,9 +236,9 @@ async fn check_stalled_request(world: &World, scope: StalledScope, request: &Val
     assert!(reply["gtid"].is_string(), "{reply}");
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T15.
 #[ignore = "harness"]
-async fn t15_log_decides_a_transaction_with_one_branch() {
+async fn log_decides_a_transaction_with_one_branch() {
     let mut world = World::without_apps(adapter(Engine::Postgres)).await;
     let url = world.login_url(0, "a");
     for outcome in ["committed", "aborted"] {
@@ -278,9 +278,9 @@ async fn t15_log_decides_a_transaction_with_one_branch() {
 }
 
 /// With a binary log, a crash leaves a handler's `XA COMMIT … ONE PHASE` in this state; see `findings`.
-#[tokio::test]
+#[tokio::test] // Covers T24.
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn t24_agent_commits_a_handler_that_mariadb_has_left_prepared() {
+async fn agent_commits_a_handler_that_mariadb_has_left_prepared() {
     let world = World::without_apps(adapter(Engine::MariaDb)).await;
     let id = format!("{}/1/1/1", world.cluster.participant().await.begin().gtid());
     let barrier = json!({ "op": "barrier", "database": "a", "id": id, "phase": "try", "input": "1" });

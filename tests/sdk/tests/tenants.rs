@@ -354,9 +354,9 @@ async fn removal_spares_a_second_name_and_reports_what_it_leaves_behind() {
     tenants.commit(&server, "t0").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers T11.
 #[ignore = "harness"]
-async fn t11_database_of_another_cluster_fails_alone_although_it_opens_before_a_leader_is_reached() {
+async fn database_of_another_cluster_fails_alone_although_it_opens_before_a_leader_is_reached() {
     let server = PrivateServer::postgres().unwrap();
     for database in ["t0", "t1"] {
         server.create_database(database).unwrap();

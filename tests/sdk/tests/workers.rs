@@ -64,9 +64,9 @@ async fn all_workers_run_at_once_over_http() {
 }
 
 /// Otherwise it would never become a dead letter.
-#[tokio::test]
+#[tokio::test] // Covers H9.
 #[ignore = "harness"]
-async fn h9_message_that_keeps_crashing_the_application_uses_up_attempts() {
+async fn message_that_keeps_crashing_the_application_uses_up_attempts() {
     let world = World::without_apps(adapter(Engine::Postgres)).await;
     let (socket, fields) = (world.socket(0), json!({ "database": "a", "topic": "placed" }));
     let mut worker = Worker::subscribe(&socket, fields.clone()).await;

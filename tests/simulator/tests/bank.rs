@@ -121,8 +121,8 @@ fn manually_rolled_back_branch_is_a_hazard() {
 
 /// T8: another service commits more branches than the victim tracks, none of which exists. The checkers verify
 /// that none is acknowledged.
-#[test]
-fn b24_t8_made_up_branches_are_retried_slowly_until_an_operator_settles_them() -> CheckKind {
+#[test] // Covers B24, T8.
+fn made_up_branches_are_retried_slowly_until_an_operator_settles_them() -> CheckKind {
     let (mut world, _) = started(WorldSetup::scripted(1, 3), 0)?;
     let history = add_service(&mut world, resource(0), 20);
     let count = |what| history.borrow().counts.get(what).copied().unwrap_or(0);
@@ -187,8 +187,8 @@ fn sessions_probe_for_the_successor_of_a_paused_leader() {
 }
 
 /// The graph is lost with each leader, and the reports with each broken stream.
-#[test]
-fn t28_deadlocks_are_resolved_despite_leader_changes_and_faulty_reports() {
+#[test] // Covers T28.
+fn deadlocks_are_resolved_despite_leader_changes_and_faulty_reports() {
     // Only about one seed in seven has a deadlock.
     let counts = run_seeds(32, |spec| {
         spec.setup.client_network.loss_ppm = 10_000;

@@ -57,8 +57,8 @@ fn one_branch(world: &mut World, number: u8) -> Decide {
 
 /// A12: a replica that lost its disk has lost its promises. It learns, but neither promises nor accepts, so
 /// it does not form a quorum with the leader.
-#[test]
-fn l10_wiped_replica_learns_but_does_not_vote() -> CheckKind {
+#[test] // Covers L10.
+fn wiped_replica_learns_but_does_not_vote() -> CheckKind {
     let (mut world, _, leader, followers) = fixture(1);
     world.on_fault(Fault::Wipe(followers[0]))?;
     world.run_for(1_000_000)?;
@@ -98,8 +98,8 @@ fn l10_wiped_replica_learns_but_does_not_vote() -> CheckKind {
 
 /// The leader remembers what the replica acknowledged after the backup was taken. The leader's contradiction
 /// counts even after an unaware peer has completed a majority.
-#[test]
-fn l10_rolled_back_data_directory_is_rejected() -> CheckKind {
+#[test] // Covers L10.
+fn rolled_back_data_directory_is_rejected() -> CheckKind {
     for is_leader_alone in [true, false] {
         let (mut world, participants, leader, followers) = fixture(2);
         world.on_fault(Fault::Backup(followers[0]))?;
@@ -119,8 +119,8 @@ fn l10_rolled_back_data_directory_is_rejected() -> CheckKind {
 }
 
 /// The replica restarted twice after the backup, so every peer knows a higher start counter.
-#[test]
-fn l10_stale_start_counter_is_rejected_by_every_peer() -> CheckKind {
+#[test] // Covers L10.
+fn stale_start_counter_is_rejected_by_every_peer() -> CheckKind {
     let (mut world, _, leader, followers) = fixture(3);
     world.on_fault(Fault::Backup(followers[0]))?;
     for _ in 0..2 {
@@ -141,8 +141,8 @@ fn l10_stale_start_counter_is_rejected_by_every_peer() -> CheckKind {
 /// The replica restarted once after the backup, so the restored copy presents a start counter that the peers
 /// have seen from another process. They have it on disk, and reject the copy even after a restart has erased
 /// all acknowledgements from their memory.
-#[test]
-fn l10_reused_start_counter_is_rejected_by_restarted_peers() -> CheckKind {
+#[test] // Covers L10.
+fn reused_start_counter_is_rejected_by_restarted_peers() -> CheckKind {
     let (mut world, participants, leader, followers) = fixture(10);
     world.on_fault(Fault::Backup(followers[0]))?;
     world.on_fault(Fault::Crash(followers[0], UnsyncedWrite::Lost))?;
@@ -171,8 +171,8 @@ fn l10_reused_start_counter_is_rejected_by_restarted_peers() -> CheckKind {
 /// Clones of a majority of the data directories start while the originals are running. The clones wait,
 /// whatever they receive, and the originals keep their roles. (Clones used to displace the originals at the
 /// peers, which left no quorum.)
-#[test]
-fn l10_cloned_replicas_do_not_disrupt_originals() -> CheckKind {
+#[test] // Covers L10.
+fn cloned_replicas_do_not_disrupt_originals() -> CheckKind {
     let (mut world, _, leader, followers) = fixture(11);
     for id in [leader, followers[0]] {
         world.on_fault(Fault::CloneReplica(id, 3_000_000))?;
@@ -186,8 +186,8 @@ fn l10_cloned_replicas_do_not_disrupt_originals() -> CheckKind {
 }
 
 /// The data directories of two replicas are swapped in a way that bypasses the replica id check at startup.
-#[test]
-fn l10_swapped_directories_are_rejected() -> CheckKind {
+#[test] // Covers L10.
+fn swapped_directories_are_rejected() -> CheckKind {
     let (mut world, _, _, followers) = fixture(4);
     for id in &followers {
         world.on_fault(Fault::Crash(*id, UnsyncedWrite::Lost))?;
@@ -215,8 +215,8 @@ fn l10_swapped_directories_are_rejected() -> CheckKind {
 }
 
 /// A10: a corrupt record of a decided slot is fetched again from a peer.
-#[test]
-fn l3_an_unreadable_decided_slot_is_repaired_from_a_peer() -> CheckKind {
+#[test] // Covers L3.
+fn an_unreadable_decided_slot_is_repaired_from_a_peer() -> CheckKind {
     let (mut world, _, _, followers) = fixture(5);
     let slots: Vec<Slot> = world.hosts[&followers[0]].store.readable().collect();
     assert!(slots.len() >= 4);
@@ -237,8 +237,8 @@ fn l3_an_unreadable_decided_slot_is_repaired_from_a_peer() -> CheckKind {
 
 /// A10 with the real log: a single flipped bit anywhere in the synced data, except in the last batch, is
 /// detected and repaired from a peer, and the replica remains a voter.
-#[test]
-fn a10_bit_flip_in_log_is_detected_and_repaired() -> CheckKind {
+#[test] // Covers A10.
+fn bit_flip_in_log_is_detected_and_repaired() -> CheckKind {
     let (mut world, participants) = started_on_logs(WorldSetup::scripted(9, 3), 2, 32 << 10)?;
     let replicas = world.replicas();
     let leader = world.serving().expect("a leader");
@@ -273,8 +273,8 @@ fn a10_bit_flip_in_log_is_detected_and_repaired() -> CheckKind {
 
 /// L9: a follower with a full disk stays up, reports it, and acknowledges nothing until space is available.
 /// The others continue.
-#[test]
-fn l9_full_disk_leaves_replica_read_only_until_space_is_freed() -> CheckKind {
+#[test] // Covers L9.
+fn full_disk_leaves_replica_read_only_until_space_is_freed() -> CheckKind {
     let (mut world, _, leader, followers) = fixture(7);
     world.on_fault(Fault::FailDisk(followers[0], WriteFailure::Full))?;
     let decide = one_branch(&mut world, 1);
@@ -298,8 +298,8 @@ fn l9_full_disk_leaves_replica_read_only_until_space_is_freed() -> CheckKind {
 }
 
 /// L9 on the leader: it steps down by going silent, and a new leader serves requests.
-#[test]
-fn l9_leader_steps_down_on_disk_failure() -> CheckKind {
+#[test] // Covers L9.
+fn leader_steps_down_on_disk_failure() -> CheckKind {
     for kind in [WriteFailure::Full, WriteFailure::Broken] {
         let (mut world, _, leader, _) = fixture(8);
         world.on_fault(Fault::FailDisk(leader, kind))?;

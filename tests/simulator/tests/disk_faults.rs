@@ -42,8 +42,8 @@ fn count(world: &World, name: &'static str) -> u64 {
 }
 
 /// A crash at an operation and a second one during log recovery, with every crash image.
-#[test]
-fn l7_planned_crash_occurs_at_its_operation_and_during_recovery() -> CheckKind {
+#[test] // Covers L7.
+fn planned_crash_occurs_at_its_operation_and_during_recovery() -> CheckKind {
     let images = [
         CrashImage::Nothing,
         CrashImage::Everything,
@@ -71,8 +71,8 @@ fn l7_planned_crash_occurs_at_its_operation_and_during_recovery() -> CheckKind {
 
 /// L9, A11: a failed write or sync terminates the process, which restarts from the page cache's contents. A
 /// full disk leaves the process up and its earlier writes intact.
-#[test]
-fn l9_injected_operation_failure_takes_effect() -> CheckKind {
+#[test] // Covers L9.
+fn injected_operation_failure_takes_effect() -> CheckKind {
     for (fault, name) in [
         (OperationFault::Write, "a write failed"),
         (OperationFault::Sync, "a sync failed"),
@@ -97,8 +97,8 @@ fn l9_injected_operation_failure_takes_effect() -> CheckKind {
 }
 
 /// A10: after any corruption at any position, lost records are detected and repaired from peers.
-#[test]
-fn a10_every_kind_of_corruption_is_detected_and_repaired() -> CheckKind {
+#[test] // Covers A10.
+fn every_kind_of_corruption_is_detected_and_repaired() -> CheckKind {
     for (corruption, name) in [
         (CorruptionKind::Flip, "bit flip"),
         (CorruptionKind::Truncate, "truncated file"),
@@ -136,8 +136,8 @@ fn a10_every_kind_of_corruption_is_detected_and_repaired() -> CheckKind {
 
 /// L10, A12: a backup is restored if every majority would contradict it, and skipped if some majority might
 /// not.
-#[test]
-fn l10_backup_is_restored_only_if_peers_can_detect_it() -> CheckKind {
+#[test] // Covers L10.
+fn backup_is_restored_only_if_peers_can_detect_it() -> CheckKind {
     let (mut world, follower) = fixture(5, 16 << 10);
     world.on_fault(Fault::Backup(follower))?;
     for _ in 0..2 {
@@ -162,8 +162,8 @@ fn l10_backup_is_restored_only_if_peers_can_detect_it() -> CheckKind {
 }
 
 /// L10: a data directory does not open on another replica's machine.
-#[test]
-fn l10_swapped_directories_do_not_open() -> CheckKind {
+#[test] // Covers L10.
+fn swapped_directories_do_not_open() -> CheckKind {
     let (mut world, follower) = fixture(7, 16 << 10);
     world.run_for(300_000)?;
     let leader = world.serving().expect("a leader");
@@ -175,9 +175,9 @@ fn l10_swapped_directories_do_not_open() -> CheckKind {
 }
 
 /// L7, C1, F2, F5: a sample of the full sweep, which is `cargo run --profile search --bin crash_points`.
-#[test]
+#[test] // Covers L7.
 #[ignore = "long"]
-fn l7_sample_of_crash_points_and_corruption_sites() -> CheckKind {
+fn sample_of_crash_points_and_corruption_sites() -> CheckKind {
     let reference = baseline(1)?;
     let all = crashes(&reference);
     for (machine, count) in &reference.operation_counts {
@@ -196,8 +196,8 @@ fn l7_sample_of_crash_points_and_corruption_sites() -> CheckKind {
 
 /// L3: a batch can rewrite a record unchanged. Only its position changes, and later corruption must target
 /// the new one. The simulator used to inspect the old position and consider the slot lost.
-#[test]
-fn l3_rewritten_record_is_corrupted_at_its_latest_position() -> CheckKind {
+#[test] // Covers L3.
+fn rewritten_record_is_corrupted_at_its_latest_position() -> CheckKind {
     let incarnation = Incarnation([1; 16]);
     let (mut store, mut log) = (
         DiskModel::new(incarnation),
@@ -245,8 +245,8 @@ fn l3_rewritten_record_is_corrupted_at_its_latest_position() -> CheckKind {
 
 /// A10, L3: a record that is corrupted under a running process is found and rewritten, although no request
 /// reads it.
-#[test]
-fn l3_scrubbing_repairs_latent_corruption() -> CheckKind {
+#[test] // Covers L3.
+fn scrubbing_repairs_latent_corruption() -> CheckKind {
     let (mut world, follower) = fixture(4, 8 << 10);
     world.run_for(5_000_000)?;
     for pick in [0, 3, u64::MAX] {

@@ -44,8 +44,8 @@ fn all_messages_are_delivered_without_faults() {
 
 /// The checkers pass in runs that contain the faults which threaten exactly-once delivery. If a change to the simulator
 /// makes these seeds miss one, choose others from the statistics of `cargo sim --seed N`.
-#[test]
-fn h7_h8_h17_h18_messages_take_effect_once_under_faults() {
+#[test] // Covers H7, H8, H17, H18.
+fn messages_take_effect_once_under_faults() {
     let runs = [2, 4, 5].map(|seed| counts(&spec(seed)).1);
     for point in [
         "dead letter forced",

@@ -56,8 +56,8 @@ fn same_seed_produces_same_trace() {
 
 /// T9: the rule that a commit with an unacknowledged branch is kept forever is exercised only by a service
 /// outage longer than the watermark lag. (The longest outage used to be 10 s.)
-#[test]
-fn t9_every_long_run_has_an_outage_beyond_the_watermark_lag() {
+#[test] // Covers T9.
+fn every_long_run_has_an_outage_beyond_the_watermark_lag() {
     let lag_us = DEFAULT_WATERMARK_LAG_MS * 1_000;
     let specs = (1..=100).map(|seed| RunSpec::new(seed, TraceDetail::Hash));
     let long: Vec<RunSpec> = specs.filter(|spec| spec.faults_us > lag_us).collect();

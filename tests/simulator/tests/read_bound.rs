@@ -103,8 +103,8 @@ impl Database {
 }
 
 /// H1, H2: a read from the bound returns what one from the start would, and usually skips rows or numbers to do so.
-#[test]
-fn h1_h2_bound_never_passes_a_sendable_message() {
+#[test] // Covers H1, H2.
+fn bound_never_passes_a_sendable_message() {
     let (mut check_count, mut useful_count) = (0, 0);
     for seed in 0..500 {
         let mut random = Random::new(seed);

@@ -12,8 +12,8 @@ use synod_simulator::world::WorldSetup;
 /// A6: duplicates are detected by gtid, not by the highest sequence number seen. Transactions that are
 /// proposed in the reverse order of their begin each get their own outcome, also under the next leader. A
 /// retry of any of them gets the original response, although later ones are in the log.
-#[test]
-fn a6_later_transaction_does_not_mask_earlier_one() -> CheckKind {
+#[test] // Covers A6.
+fn later_transaction_does_not_mask_earlier_one() -> CheckKind {
     let (mut world, _) = started(WorldSetup::scripted(21, 3), 2)?;
     let mut client = TestSession::at_leader(&mut world);
     let proposals: Vec<Decide> = (1..=6)
@@ -48,8 +48,8 @@ fn a6_later_transaction_does_not_mask_earlier_one() -> CheckKind {
 /// A7: a command is acknowledged when it is applied, not when a leader accepts it. An isolated leader
 /// eventually rejects the command that it accepted. Its successor does not know the command and records a
 /// different outcome, which stands when the old record becomes reachable again.
-#[test]
-fn a7_proposal_to_isolated_leader_is_neither_acknowledged_nor_decided() -> CheckKind {
+#[test] // Covers A7.
+fn proposal_to_isolated_leader_is_neither_acknowledged_nor_decided() -> CheckKind {
     let (mut world, _) = started(WorldSetup::scripted(23, 3), 1)?;
     let old = world.serving().expect("a leader");
     let others: Vec<_> = world.replicas().into_iter().filter(|one| *one != old).collect();
@@ -96,8 +96,8 @@ fn a7_proposal_to_isolated_leader_is_neither_acknowledged_nor_decided() -> Check
 
 /// A16: a follower that was paused for many election timeouts, or that has just started, has received nothing
 /// for a long time through its own fault. Neither deposes a leader that the others still reach.
-#[test]
-fn a16_paused_or_restarted_follower_does_not_depose_leader() -> CheckKind {
+#[test] // Covers A16.
+fn paused_or_restarted_follower_does_not_depose_leader() -> CheckKind {
     let (mut world, _) = started(WorldSetup::scripted(22, 3), 1)?;
     let leader = world.serving().expect("a leader");
     let followers: Vec<_> = world

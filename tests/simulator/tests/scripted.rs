@@ -217,8 +217,8 @@ fn all_messages_are_duplicated() {
 /// B2, C1: whichever service crashes at whichever point, its prepared branches get the log's outcome. The
 /// transaction may abort, since its initiator or its work may be lost, but no branch stays prepared and the
 /// result is atomic.
-#[test]
-fn b2_participants_and_initiators_crash_before_every_event() {
+#[test] // Covers B2.
+fn participants_and_initiators_crash_before_every_event() {
     let (event_count, _) = fault_free_run();
     for k in 0..=event_count {
         for victim in 0..3 {

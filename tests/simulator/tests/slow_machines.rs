@@ -49,8 +49,8 @@ fn stall(world: &mut World, length_us: u64, pause_us: u64, is_shared: bool) -> R
     Ok(world.checkers.ballots.begun_between(from, world.now()))
 }
 
-#[test]
-fn a21_l11_elections_stop_on_slow_machines_and_the_timeouts_decay_afterwards() -> CheckKind {
+#[test] // Covers A21, L11.
+fn elections_stop_on_slow_machines_and_the_timeouts_decay_afterwards() -> CheckKind {
     for (seed, pause_us, is_shared) in [(1, 700_000, false), (2, 700_000, true), (3, 1_500_000, false)] {
         let (mut world, _) = started(WorldSetup::scripted(seed, 3), 1)?;
         assert_ne!(stall(&mut world, MINUTE_US, pause_us, is_shared)?, 0);
@@ -64,8 +64,8 @@ fn a21_l11_elections_stop_on_slow_machines_and_the_timeouts_decay_afterwards() -
 }
 
 /// Phase 1 takes two syncs, which together exceed the configured election timeout.
-#[test]
-fn l11_leader_is_elected_on_slow_disks() -> CheckKind {
+#[test] // Covers L11.
+fn leader_is_elected_on_slow_disks() -> CheckKind {
     let (mut world, _) = started(WorldSetup::scripted(4, 3), 1)?;
     for replica in world.replicas() {
         world.on_fault(Fault::SlowDisk(replica, 600_000))?;
@@ -74,8 +74,8 @@ fn l11_leader_is_elected_on_slow_disks() -> CheckKind {
     world.wait_until(MINUTE_US / 2, "a leader", |world| world.serving().is_some())
 }
 
-#[test]
-fn l11_timeouts_are_capped() -> CheckKind {
+#[test] // Covers L11.
+fn timeouts_are_capped() -> CheckKind {
     let (mut world, _) = started(WorldSetup::scripted(5, 3), 1)?;
     for _ in 0..10 {
         world.on_fault(Fault::Pause(world.serving().expect("a leader"), 5_000_000))?;
@@ -86,15 +86,15 @@ fn l11_timeouts_are_capped() -> CheckKind {
     Ok(())
 }
 
-#[test]
-fn l11_crashes_do_not_slow_down_failovers() -> CheckKind {
+#[test] // Covers L11.
+fn crashes_do_not_slow_down_failovers() -> CheckKind {
     let (mut world, _) = started(WorldSetup::scripted(6, 3), 1)?;
     (0..30).try_for_each(|_| assert_fast_failover(&mut world))
 }
 
 /// A round trip takes longer than the initial attach timeout.
-#[test]
-fn l11_session_attaches_to_slow_replicas() -> CheckKind {
+#[test] // Covers L11.
+fn session_attaches_to_slow_replicas() -> CheckKind {
     let mut setup = WorldSetup::scripted(7, 3);
     setup.client_network.delay_us = (1_500_000, 1_500_000);
     let mut world = World::new(setup)?;

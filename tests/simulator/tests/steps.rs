@@ -29,8 +29,8 @@ fn specs() -> impl Iterator<Item = RunSpec> {
 }
 
 /// The checkers pass in runs that together reach every coverage point of steps.
-#[test]
-fn b22_steps_are_either_confirmed_or_cancelled_in_reverse_order_under_faults() {
+#[test] // Covers B22.
+fn steps_are_either_confirmed_or_cancelled_in_reverse_order_under_faults() {
     let mut missing: BTreeSet<&str> = REQUIRED.iter().copied().collect();
     for spec in specs() {
         missing = &missing - &simulate(&spec).1;

@@ -48,8 +48,8 @@ fn flags_override_the_file() {
 }
 
 /// J4: an invalid value is rejected with its line number and never replaced by a default.
-#[test]
-fn j4_validation_errors_include_the_line_number() {
+#[test] // Covers J4.
+fn validation_errors_include_the_line_number() {
     let transcript = transcript!();
     for (good, bad, line) in [
         ("heartbeat_ms", "hartbeat_ms", 4),
@@ -152,8 +152,8 @@ fn variables_override_the_file() {
     assert_eq!(with_variables(GOOD, variables), Ok(finish(file).expect("valid")));
 }
 
-#[test]
-fn j4_validation_errors_name_the_variable() {
+#[test] // Covers J4.
+fn validation_errors_name_the_variable() {
     let transcript = transcript!();
     for variables in [
         "SYNOD_REPLICA=two",

@@ -216,8 +216,8 @@ mod tests {
         assert!(lost(2_000, &[]).is_none(), "it began after the restore");
     }
 
-    #[test]
-    fn t34_recorded_commit_is_released_only_with_all_its_branches() {
+    #[test] // Covers T34.
+    fn recorded_commit_is_released_only_with_all_its_branches() {
         let committed = HeldOutcome::Committed { branch_count: 2 };
         let both = [branch(1, 1, 1), branch(2, 2, 2)];
         assert_eq!(

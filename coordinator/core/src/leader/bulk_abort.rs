@@ -86,8 +86,8 @@ mod tests {
     const BEGAN: UnixMillis = UnixMillis(1_700_000_000_000);
 
     /// Every aborted transaction had time to commit, and no later transaction is aborted.
-    #[test]
-    fn t14_bulk_abort_waits_and_spares_younger_transactions() {
+    #[test] // Covers T14.
+    fn bulk_abort_waits_and_spares_younger_transactions() {
         let mut bulk_abort = BulkAbort::default();
         let due_at = |bulk_abort: &BulkAbort, age_ms| bulk_abort.due(BEGAN.plus(MAX_UNDECIDED_MS + age_ms));
         assert_eq!(due_at(&bulk_abort, 0), None);

@@ -275,8 +275,8 @@ mod tests {
     }
 
     /// T2: a retried call is a separate branch, and a commit never includes two executions of one call.
-    #[test]
-    fn t2_other_executions_of_a_committed_call_are_not_committed() {
+    #[test] // Covers T2.
+    fn other_executions_of_a_committed_call_are_not_committed() {
         let gtid = Gtid::new(UnixMillis(5), [1; 10]);
         let branch = |call, execution| BranchId {
             gtid,

@@ -402,8 +402,8 @@ mod tests {
 
     /// L3, A10: unreadable is not empty. A lost record is reported as unreadable until a newer accept
     /// replaces it, even if an older record of the slot is readable.
-    #[test]
-    fn l3_unreadable_slot_is_reported_until_a_later_accept() {
+    #[test] // Covers L3.
+    fn unreadable_slot_is_reported_until_a_later_accept() {
         let recovered = RecoveredState {
             unreadable: BTreeSet::from([Slot(2)]),
             ..RecoveredState::default()
@@ -438,8 +438,8 @@ mod tests {
 
     /// L3: an unreadable slot limits the decided prefix in memory, but not on disk: the records above it are
     /// still the decided values. (Regression: the prefix shrank, and the log rejected the write.)
-    #[test]
-    fn l3_the_decided_prefix_on_disk_never_shrinks() {
+    #[test] // Covers L3.
+    fn the_decided_prefix_on_disk_never_shrinks() {
         let meta = DurableMeta {
             promised: ballot(1, 1),
             decided_up_to: Slot(3),

@@ -126,8 +126,8 @@ mod tests {
     use bytes::Bytes;
 
     /// L4: `decided_up_to` refers to the sender's ballot; a value accepted in an older ballot may have lost.
-    #[test]
-    fn l4_a_value_accepted_in_another_ballot_is_not_taken_as_decided() {
+    #[test] // Covers L4.
+    fn a_value_accepted_in_another_ballot_is_not_taken_as_decided() {
         let mut acceptor = Acceptor::new(RecoveredState::default());
         acceptor.on_accept(ballot(1, 1), Slot(1), &Bytes::from_static(b"stale"));
         let learner = Learner::new(Slot::ZERO);
@@ -139,8 +139,8 @@ mod tests {
     }
 
     /// A13: the decided prefix never skips a gap.
-    #[test]
-    fn a13_nothing_above_a_gap_is_decided() {
+    #[test] // Covers A13.
+    fn nothing_above_a_gap_is_decided() {
         let mut acceptor = Acceptor::new(RecoveredState::default());
         acceptor.on_accept(ballot(1, 1), Slot(2), &Bytes::from_static(b"above"));
         let learner = Learner::new(Slot::ZERO);

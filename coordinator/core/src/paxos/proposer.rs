@@ -492,8 +492,8 @@ mod tests {
     }
 
     /// L3: without a quorum of readable reports for a slot, neither a no-op nor a lower value is proposed.
-    #[test]
-    fn l3_an_unreadable_report_does_not_count() {
+    #[test] // Covers L3.
+    fn an_unreadable_report_does_not_count() {
         let two = vec![
             (1, 0, vec![], vec![Slot(1)]),
             (2, 0, vec![accepted(1, 1, b"lower")], vec![]),
@@ -511,8 +511,8 @@ mod tests {
     }
 
     /// L5: a candidate catches up to the highest decided prefix among its promises before it proposes.
-    #[test]
-    fn l5_a_candidate_behind_its_promises_catches_up_first() {
+    #[test] // Covers L5.
+    fn a_candidate_behind_its_promises_catches_up_first() {
         let reports = vec![(1, 0, vec![], vec![]), (2, 7, vec![accepted(8, 1, b"x")], vec![])];
         let candidate = candidate(reports);
         assert_eq!(

@@ -106,8 +106,8 @@ mod tests {
 
     /// L6: the current voters say nothing about an earlier quorum. Of three voters, the first lost the value,
     /// the second has it, and the third accepted a losing one; then the second is removed.
-    #[test]
-    fn l6_only_a_learned_value_counts_below_a_membership_change() {
+    #[test] // Covers L6.
+    fn only_a_learned_value_counts_below_a_membership_change() {
         let mut members = members();
         let remove = MembershipChange {
             replica: ReplicaId(2),

@@ -177,8 +177,8 @@ mod tests {
     }
 
     /// J7: operator commands are logged with author and reason. Other commands add no audit record.
-    #[test]
-    fn j7_latest_audit_records_are_kept() {
+    #[test] // Covers J7.
+    fn latest_audit_records_are_kept() {
         let mut log = AuditLog::default();
         let count = MAX_RECORDS as u64 + 2;
         for number in 1..=count {

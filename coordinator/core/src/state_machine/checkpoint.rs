@@ -148,8 +148,8 @@ mod tests {
     }
 
     /// J9: an older binary can read the state as long as it can read the log.
-    #[test]
-    fn j9_checkpoint_format_follows_log_version() {
+    #[test] // Covers J9.
+    fn checkpoint_format_follows_log_version() {
         let mut machine = StateMachine::default();
         assert_eq!(
             (machine.format(), read_back(&machine)),

@@ -54,8 +54,8 @@ mod tests {
     use super::*;
 
     /// J9: replicas of different versions compare their digests.
-    #[test]
-    fn j9_bytes_count_as_little_endian_words() {
+    #[test] // Covers J9.
+    fn bytes_count_as_little_endian_words() {
         let bytes = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10];
         let first = mix(5, 0x0807_0605_0403_0201);
         assert_eq!(mix_bytes(5, &[]), 5);

@@ -148,8 +148,8 @@ mod tests {
     }
 
     /// These bytes are part of every checkpoint and backup of format 3.
-    #[test]
-    fn j9_encoding_never_changes() {
+    #[test] // Covers J9.
+    fn encoding_never_changes() {
         let (branch, up_to) = (branch(1), UnixMillis(6));
         let mut state = LossState::default();
         state.apply(
@@ -182,8 +182,8 @@ mod tests {
         assert_eq!(codec::decode(&maps.concat()), Ok(state));
     }
 
-    #[test]
-    fn t35_state_is_bounded_and_aborts_are_checked_for_a_limited_time() {
+    #[test] // Covers T35.
+    fn state_is_bounded_and_aborts_are_checked_for_a_limited_time() {
         let mut state = LossState::default();
         for number in 0..=MAX_RESOLUTIONS as u64 {
             state.resolve(branch(number).gtid, Outcome::Aborted, UnixMillis(number));

@@ -410,8 +410,8 @@ mod tests {
     }
 
     /// T9: a restored cluster may serve for days before an operator ends the restore.
-    #[test]
-    fn t9_only_the_lost_range_is_retained_until_the_restore_ends() {
+    #[test] // Covers T9.
+    fn only_the_lost_range_is_retained_until_the_restore_ends() {
         let mut outcomes = OutcomeState::default();
         move_watermark(&mut outcomes, 10_000);
         abort(&mut outcomes, 11_000);

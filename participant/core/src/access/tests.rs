@@ -144,8 +144,8 @@ const PAIRS: [(Role, Role, bool, bool); 18] = [
     (Write, Step, true, true),
 ];
 
-#[test]
-fn t26_later_branch_is_rejected_when_it_begins() {
+#[test] // Covers T26.
+fn later_branch_is_rejected_when_it_begins() {
     type Placement = fn(&mut TransactionScope, Role) -> Result<(), CallRejection>;
     let nested: Placement = |caller, role| {
         let mut middle = send(caller);
@@ -177,8 +177,8 @@ fn t26_later_branch_is_rejected_when_it_begins() {
     }
 }
 
-#[test]
-fn t26_parallel_calls_are_compared_by_their_caller() {
+#[test] // Covers T26.
+fn parallel_calls_are_compared_by_their_caller() {
     for (first, second, _, is_accepted) in PAIRS {
         let mut scope = initiator();
         let callees = [send(&mut scope), send(&mut scope)];
@@ -190,8 +190,8 @@ fn t26_parallel_calls_are_compared_by_their_caller() {
     }
 }
 
-#[test]
-fn t26_own_branch_overlaps_a_read_that_is_in_flight() {
+#[test] // Covers T26.
+fn own_branch_overlaps_a_read_that_is_in_flight() {
     let mut scope = initiator();
     let mut lookup = send(&mut scope);
     work(&mut lookup.scope, Read).unwrap();
@@ -200,8 +200,8 @@ fn t26_own_branch_overlaps_a_read_that_is_in_flight() {
     assert!(!commits(&mut scope));
 }
 
-#[test]
-fn t26_overlap_names_both_routes_and_cannot_be_discarded() {
+#[test] // Covers T26.
+fn overlap_names_both_routes_and_cannot_be_discarded() {
     let mut scope = initiator();
     call(&mut scope, Keyed(1)).unwrap();
     let mut middle = send(&mut scope);
@@ -219,8 +219,8 @@ fn t26_overlap_names_both_routes_and_cannot_be_discarded() {
     );
 }
 
-#[test]
-fn t26_failed_and_discarded_calls_do_not_count() {
+#[test] // Covers T26.
+fn failed_and_discarded_calls_do_not_count() {
     let mut scope = initiator();
     let mut failed = send(&mut scope);
     let failed_id = failed.call;
@@ -240,8 +240,8 @@ fn t26_failed_and_discarded_calls_do_not_count() {
     assert!(commits(&mut scope));
 }
 
-#[test]
-fn t15_read_only_route_and_its_callees_cannot_write() {
+#[test] // Covers T15.
+fn read_only_route_and_its_callees_cannot_write() {
     for role in [Write, SharedIn(1), Step] {
         let mut lookup = initiator();
         lookup.set_read_only();

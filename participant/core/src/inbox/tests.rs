@@ -78,8 +78,8 @@ fn rejects(id: char) -> impl Fn(&str) -> Result<(), BatchError> {
     }
 }
 
-#[test]
-fn h8_message_from_before_the_horizon_or_with_a_defect_is_applied_only_if_forced() {
+#[test] // Covers H8.
+fn message_from_before_the_horizon_or_with_a_defect_is_applied_only_if_forced() {
     for (time, defect, cause) in [
         (Some(100), None, None),
         (None, None, None),
@@ -124,8 +124,8 @@ fn other_content_is_a_conflict_unless_the_id_is_trusted() {
     assert_eq!(decide(&delivery, OtherContent, false), Ok(InboxAction::Skip));
 }
 
-#[test]
-fn h10_run_is_in_one_batch_at_a_time_and_batches_double() {
+#[test] // Covers H10.
+fn run_is_in_one_batch_at_a_time_and_batches_double() {
     let mut driver = Driver::default();
     driver.submit("abcdefgh");
     let first = driver.start().unwrap();
@@ -149,8 +149,8 @@ fn runs_share_a_transaction_unless_they_are_retries() {
     assert_eq!(results, " applied, ab applied, ef applied, cd applied");
 }
 
-#[test]
-fn h9_failure_is_reported_only_for_a_message_that_failed_alone() {
+#[test] // Covers H9.
+fn failure_is_reported_only_for_a_message_that_failed_alone() {
     let (batches, results) = Driver::warm(&["ab", "cde", "f"]).drain(rejects('d'));
     assert_eq!(batches, ["abcdef", "abcf", "d"]);
     assert_eq!(results, "ab applied, f applied, cde Rejected after 1");
@@ -163,8 +163,8 @@ fn h9_failure_is_reported_only_for_a_message_that_failed_alone() {
     );
 }
 
-#[test]
-fn h9_rejected_commit_isolates_every_message() {
+#[test] // Covers H9.
+fn rejected_commit_isolates_every_message() {
     let violates = |ids: &str| {
         if ids.contains('b') {
             failure(None, Rejected)
@@ -218,8 +218,8 @@ fn batches_of_a_batch_handler_grow_if_its_time_is_a_fixed_cost() {
     }
 }
 
-#[test]
-fn h9_stalled_batches_let_others_start_up_to_a_limit() {
+#[test] // Covers H9.
+fn stalled_batches_let_others_start_up_to_a_limit() {
     let mut driver = Driver::warm(&[]);
     assert_eq!(driver.concurrency(), MIN_CONCURRENT_BATCHES);
     let mut started_count = MIN_CONCURRENT_BATCHES;
@@ -247,8 +247,8 @@ fn lock_conflict_makes_batches_serial_for_a_while() {
     }
 }
 
-#[test]
-fn a20_full_queue_is_unavailable() {
+#[test] // Covers A20.
+fn full_queue_is_unavailable() {
     let mut large = run("x");
     large[0].body = vec![0; MAX_QUEUED_BYTES].into();
     for filler in [large, run(&"x".repeat(MAX_QUEUED_COUNT))] {

@@ -662,8 +662,8 @@ fn id_of(start: BranchStart) -> BranchId {
     id
 }
 
-#[test]
-fn t28_scope_can_become_a_victim_until_its_last_vote() {
+#[test] // Covers T28.
+fn scope_can_become_a_victim_until_its_last_vote() {
     for has_voted in [false, true] {
         let mut scope = handler();
         let Ok(BranchStart::New(id)) = try_begin(&mut scope, ORDERS, Dedicated) else {
@@ -699,8 +699,8 @@ fn call_with_vote(scope: &mut TransactionScope, result: PrepareResult) -> CallId
     call
 }
 
-#[test]
-fn t29_call_in_an_undone_savepoint_commits_only_if_it_has_read_or_is_discarded() {
+#[test] // Covers T29.
+fn call_in_an_undone_savepoint_commits_only_if_it_has_read_or_is_discarded() {
     for (result, is_discarded, commits) in [
         (PrepareResult::Durable, false, false),
         (PrepareResult::Durable, true, true),
@@ -722,8 +722,8 @@ fn t29_call_in_an_undone_savepoint_commits_only_if_it_has_read_or_is_discarded()
     }
 }
 
-#[test]
-fn t29_callee_votes_to_abort_if_its_other_branch_in_an_undone_savepoint_has_written() {
+#[test] // Covers T29.
+fn callee_votes_to_abort_if_its_other_branch_in_an_undone_savepoint_has_written() {
     let mut scope = handler();
     idle(&mut scope, ORDERS);
     let other = idle(&mut scope, STOCK);
@@ -734,8 +734,8 @@ fn t29_callee_votes_to_abort_if_its_other_branch_in_an_undone_savepoint_has_writ
     assert!(votes.failure.unwrap().text.contains("savepoint"));
 }
 
-#[test]
-fn t29_step_in_an_undone_savepoint_prevents_the_commit_if_its_try_has_succeeded() {
+#[test] // Covers T29.
+fn step_in_an_undone_savepoint_prevents_the_commit_if_its_try_has_succeeded() {
     for has_succeeded in [true, false] {
         let mut scope = initiator();
         let step = scope.begin_step(ORDERS, || FRESH).unwrap();
@@ -749,8 +749,8 @@ fn t29_step_in_an_undone_savepoint_prevents_the_commit_if_its_try_has_succeeded(
     }
 }
 
-#[test]
-fn t32_lock_must_precede_the_first_snapshot_of_each_branch_that_is_kept() {
+#[test] // Covers T32.
+fn lock_must_precede_the_first_snapshot_of_each_branch_that_is_kept() {
     let at = Duration::from_micros;
     let mut scope = initiator();
     let branch = idle(&mut scope, ORDERS).call;
@@ -764,8 +764,8 @@ fn t32_lock_must_precede_the_first_snapshot_of_each_branch_that_is_kept() {
     assert_eq!(require(&mut scope, 20), Ok(()));
 }
 
-#[test]
-fn t26_lookup_without_a_branch_reads_all_databases_of_its_service() {
+#[test] // Covers T26.
+fn lookup_without_a_branch_reads_all_databases_of_its_service() {
     let lookup = |caller: &mut TransactionScope, call, database| {
         let mut callee = TransactionScope::incoming(&caller.votes.context(call), EXECUTION, 8);
         callee.set_read_only();

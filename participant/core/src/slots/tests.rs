@@ -138,8 +138,8 @@ fn pool_is_stalled_25_ms_after_its_last_grant() {
     assert_eq!([154, 155].map(|ms| queue.is_stalled(at(ms))), [false, true]);
 }
 
-#[test]
-fn t28_pool_has_a_blocker_only_if_no_holder_is_working() {
+#[test] // Covers T28.
+fn pool_has_a_blocker_only_if_no_holder_is_working() {
     let holders = [1, 3, 2].map(gtid);
     assert_eq!(pool_blocker(gtid(9), &holders, |_| true), Some(gtid(3)));
     assert_eq!(pool_blocker(gtid(3), &holders, |_| true), Some(gtid(2)));

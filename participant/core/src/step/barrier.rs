@@ -86,8 +86,8 @@ mod tests {
 
     /// Covers all sequences of six events, each of which is a request, the horizon passing the step, or the
     /// deletion of its row after that.
-    #[test]
-    fn g1_g3_t13_no_sequence_of_requests_and_pruning_has_an_illegal_effect() {
+    #[test] // Covers G1, G3, T13.
+    fn no_sequence_of_requests_and_pruning_has_an_illegal_effect() {
         use Phase::{Cancel, Confirm, Try};
         let branch = Gtid::new(UnixMillis(7), [0; 10]).branch(CallId(1), ExecutionId(1));
         let id = StepId { branch, number: 1 };

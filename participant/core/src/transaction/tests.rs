@@ -146,8 +146,8 @@ fn commit_requires_at_least_one_vote() {
 }
 
 /// T4: a pending or failed call prevents the commit until the application discards it explicitly.
-#[test]
-fn t4_every_call_must_vote_or_be_discarded() {
+#[test] // Covers T4.
+fn every_call_must_vote_or_be_discarded() {
     let mut vote_set = vote_set(2);
     let (good, late) = (vote_set.call().unwrap(), vote_set.call().unwrap());
     vote_set.on_reply(good, voted(good, 1)).unwrap();
@@ -174,8 +174,8 @@ fn t4_every_call_must_vote_or_be_discarded() {
 
 /// T2: a duplicate reply counts once. Of two executions of a call, only the first and its nested calls are
 /// committed.
-#[test]
-fn t2_only_one_execution_of_a_call_is_committed() {
+#[test] // Covers T2.
+fn only_one_execution_of_a_call_is_committed() {
     let mut vote_set = vote_set(3);
     let call = vote_set.call().unwrap();
     let nested = |id| vote(CallId(id), id, to_commit());

@@ -191,8 +191,8 @@ fn own_acknowledgement_waits_for_the_next_request() {
     assert_eq!(sent(), [own]);
 }
 
-#[test]
-fn t16_acknowledgement_that_a_commit_awaits_is_not_delayed() {
+#[test] // Covers T16.
+fn acknowledgement_that_a_commit_awaits_is_not_delayed() {
     let instance = InstanceTag(7);
     let gtid = Gtid::for_initiator(UnixMillis(1_000), instance, 0, 0);
     let (mut queue, receiver) = RequestQueue::new(instance);
@@ -354,8 +354,8 @@ async fn duplicate_deliveries_commit_once() {
 }
 
 /// T13: the coordinator's watermark is passed to the store unchanged.
-#[tokio::test]
-async fn t13_a_watermark_reaches_the_store() {
+#[tokio::test] // Covers T13.
+async fn a_watermark_reaches_the_store() {
     let mut fake = FakeReplica::start().await;
     let store = FakeStore::new();
     let (_session, stream) = serving(&mut fake, &store).await;
@@ -383,8 +383,8 @@ async fn t13_a_watermark_reaches_the_store() {
 }
 
 /// C2, C5: an error, an unknown result or a panic in the store is retried and not acknowledged.
-#[tokio::test]
-async fn c2_failed_commit_is_retried_until_it_succeeds() {
+#[tokio::test] // Covers C2.
+async fn failed_commit_is_retried_until_it_succeeds() {
     let mut fake = FakeReplica::start().await;
     let store = FakeStore::new();
     let (session, mut stream) = serving(&mut fake, &store).await;
@@ -520,8 +520,8 @@ async fn binding_is_not_retried_after_a_concurrent_foreign_bind() {
 }
 
 /// B20, J2: after its timeout, a shutdown waits only for in-progress commits and their acknowledgements.
-#[tokio::test]
-async fn j2_shutdown_completes_in_flight_commits() {
+#[tokio::test] // Covers J2.
+async fn shutdown_completes_in_flight_commits() {
     let mut fake = FakeReplica::start().await;
     let store = FakeStore::new();
     let (session, mut stream) = serving(&mut fake, &store).await;

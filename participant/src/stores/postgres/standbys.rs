@@ -157,8 +157,8 @@ fn required_count(setting: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
-    #[test]
-    fn t25_every_syntax_of_the_setting_gives_its_count() {
+    #[test] // Covers T25.
+    fn every_syntax_of_the_setting_gives_its_count() {
         for (setting, count) in [
             ("*", 1),
             ("a, b", 1),

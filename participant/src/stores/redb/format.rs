@@ -241,8 +241,8 @@ mod tests {
     }
 
     /// T12: the row alone holds everything needed to recover the branch.
-    #[test]
-    fn t12_prepared_row_round_trips() {
+    #[test] // Covers T12.
+    fn prepared_row_round_trips() {
         assert_eq!(PreparedRow::decode(&row().encode()).unwrap(), row());
     }
 

@@ -265,8 +265,8 @@ mod tests {
     }
 
     /// C15: the other branch holds its locks until the outcome, which needs this branch's vote.
-    #[test]
-    fn c15_branch_never_waits_for_a_sibling_branch() {
+    #[test] // Covers C15.
+    fn branch_never_waits_for_a_sibling_branch() {
         let mut locks = RowLockTable::default();
         locks.enlist(A, branch(7, 1));
         locks.enlist(B, branch(8, 2));

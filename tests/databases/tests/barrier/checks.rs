@@ -18,10 +18,8 @@ use super::Response::{Cancelled, Confirmed, Done, Expired, Failed, NotTried, Rec
 use super::{BLOCKED, PATIENCE, PHASES, Provider, effect, new_step, open, send, send_then, step_at};
 
 /// Three requests reach every state, and send every phase in it.
-pub(super) async fn g1_g2_g3_requests_in_any_order_take_effect_once<S: Provider>(
-    stores: &[S; 2],
-    name: &str,
-) {
+// Covers G1, G2, G3.
+pub(super) async fn requests_in_any_order_take_effect_once<S: Provider>(stores: &[S; 2], name: &str) {
     let barriers = [open(&stores[0], name).await, open(&stores[1], name).await];
     for number in 0..27 {
         let (id, phases) = (new_step(), [1, 3, 9].map(|digit| PHASES[number / digit % 3]));
@@ -47,10 +45,8 @@ pub(super) async fn g1_g2_g3_requests_in_any_order_take_effect_once<S: Provider>
     }
 }
 
-pub(super) async fn g2_repeated_phase_with_another_input_is_rejected<S: Provider>(
-    stores: &[S; 2],
-    name: &str,
-) {
+// Covers G2.
+pub(super) async fn repeated_phase_with_another_input_is_rejected<S: Provider>(stores: &[S; 2], name: &str) {
     let (here, there) = (open(&stores[0], name).await, open(&stores[1], name).await);
     for (end, effects) in [(Confirm, [1, 1, 0]), (Cancel, [1, 0, 1])] {
         let id = new_step();
@@ -80,7 +76,8 @@ pub(super) async fn g2_repeated_phase_with_another_input_is_rejected<S: Provider
     }
 }
 
-pub(super) async fn g2_result_is_repeated_exactly_or_fails_the_try<S: Provider>(stores: &[S; 2], name: &str) {
+// Covers G2.
+pub(super) async fn result_is_repeated_exactly_or_fails_the_try<S: Provider>(stores: &[S; 2], name: &str) {
     let (barrier, id) = (open(&stores[0], name).await, new_step());
     let try_returning = async |result: Option<f64>| {
         let handler = async |mut tx: HandlerTransaction<S>| {
@@ -101,7 +98,8 @@ pub(super) async fn g2_result_is_repeated_exactly_or_fails_the_try<S: Provider>(
     assert_eq!(stores[0].effects(id).await, [1, 0, 0]);
 }
 
-pub(super) async fn g1_c6_concurrent_requests_take_effect_once<S: Provider>(stores: &[S; 2], name: &str) {
+// Covers G1, C6.
+pub(super) async fn concurrent_requests_take_effect_once<S: Provider>(stores: &[S; 2], name: &str) {
     let (here, there) = (open(&stores[0], name).await, open(&stores[1], name).await);
     // Above `READ COMMITTED`, PostgreSQL makes other steps wait for a barrier's very first commit.
     assert_eq!(send(&here, new_step(), Cancel).await, Done);
@@ -173,7 +171,8 @@ pub(super) async fn g1_c6_concurrent_requests_take_effect_once<S: Provider>(stor
     }
 }
 
-pub(super) async fn c4_request_that_does_not_finish_has_no_effect<S: Provider>(stores: &[S; 2], name: &str) {
+// Covers C4.
+pub(super) async fn request_that_does_not_finish_has_no_effect<S: Provider>(stores: &[S; 2], name: &str) {
     let (here, there) = (open(&stores[0], name).await, open(&stores[1], name).await);
     let (first, second) = (new_step(), new_step());
     for (id, phase, effects) in [
@@ -227,7 +226,8 @@ pub(super) async fn c4_request_that_does_not_finish_has_no_effect<S: Provider>(s
     }
 }
 
-pub(super) async fn t13_pruned_steps_are_rejected<S: Provider>(stores: &[S; 2], name: &str) {
+// Covers T13.
+pub(super) async fn pruned_steps_are_rejected<S: Provider>(stores: &[S; 2], name: &str) {
     let (barrier, other) = (
         open(&stores[0], name).await,
         open(&stores[0], &format!("{name}-other")).await,

@@ -130,16 +130,16 @@ macro_rules! tests {
     )+};
     () => {
         // Written out, because the check of `FAILURE_MODES.md` searches the source text for tests.
-        #[tokio::test]
-        async fn g1_g2_g3_requests_in_any_order_take_effect_once() {
-            tests!(run checks::g1_g2_g3_requests_in_any_order_take_effect_once);
+        #[tokio::test] // Covers G1, G2, G3.
+        async fn requests_in_any_order_take_effect_once() {
+            tests!(run checks::requests_in_any_order_take_effect_once);
         }
         tests!(
-            checks: g1_c6_concurrent_requests_take_effect_once,
-            c4_request_that_does_not_finish_has_no_effect,
-            g2_repeated_phase_with_another_input_is_rejected,
-            g2_result_is_repeated_exactly_or_fails_the_try,
-            t13_pruned_steps_are_rejected,
+            checks: concurrent_requests_take_effect_once,
+            request_that_does_not_finish_has_no_effect,
+            repeated_phase_with_another_input_is_rejected,
+            result_is_repeated_exactly_or_fails_the_try,
+            pruned_steps_are_rejected,
         );
     };
 }
@@ -220,9 +220,9 @@ macro_rules! sql_provider {
 
             tests!();
             tests!(
-                sql: c4_handler_that_ends_its_transaction_fails,
-                t13_request_that_waits_for_pruning_sees_the_horizon,
-                t13_pruning_does_not_wait_for_a_newer_row,
+                sql: handler_that_ends_its_transaction_fails,
+                request_that_waits_for_pruning_sees_the_horizon,
+                pruning_does_not_wait_for_a_newer_row,
                 hung_handler_loses_its_lock,
             );
         }

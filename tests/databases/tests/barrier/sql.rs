@@ -26,7 +26,8 @@ pub(super) trait SqlProvider: Provider {
     async fn run_around(&self, before: String, between: impl Future, after: String);
 }
 
-pub(super) async fn c4_handler_that_ends_its_transaction_fails<S: SqlProvider>(stores: &[S; 2], name: &str) {
+// Covers C4.
+pub(super) async fn handler_that_ends_its_transaction_fails<S: SqlProvider>(stores: &[S; 2], name: &str) {
     let barrier = open(&stores[0], name).await;
     for statement in ["ROLLBACK", "COMMIT", "ROLLBACK; START TRANSACTION READ WRITE"] {
         let id = new_step();
@@ -54,7 +55,8 @@ pub(super) async fn c4_handler_that_ends_its_transaction_fails<S: SqlProvider>(s
 }
 
 /// The request begins before the horizon is raised, and finds its row missing.
-pub(super) async fn t13_request_that_waits_for_pruning_sees_the_horizon<S: SqlProvider>(
+// Covers T13.
+pub(super) async fn request_that_waits_for_pruning_sees_the_horizon<S: SqlProvider>(
     stores: &[S; 2],
     name: &str,
 ) {
@@ -74,7 +76,8 @@ pub(super) async fn t13_request_that_waits_for_pruning_sees_the_horizon<S: SqlPr
 
 /// Locks the row that follows the last expired one, as a running handler does. The test uses no handler, because in
 /// MySQL a serializable one also holds a read lock on the horizon, for which pruning must wait.
-pub(super) async fn t13_pruning_does_not_wait_for_a_newer_row<S: SqlProvider>(stores: &[S; 2], name: &str) {
+// Covers T13.
+pub(super) async fn pruning_does_not_wait_for_a_newer_row<S: SqlProvider>(stores: &[S; 2], name: &str) {
     let barrier = open(&stores[0], name).await;
     let (old, recent) = (step_at(1000), new_step());
     for id in [old, recent] {

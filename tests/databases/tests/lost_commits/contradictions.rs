@@ -47,21 +47,21 @@ async fn check_manual_commit(store: impl FencingStore) {
     settle(&cluster, gtid).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t35_manual_commit_in_postgres_is_a_hazard() {
+#[tokio::test(flavor = "multi_thread")] // Covers T35.
+async fn manual_commit_in_postgres_is_a_hazard() {
     let url = crate::postgres::SERVER.create_database("manual_commit").unwrap();
     check_manual_commit(PostgresDatabase::open(&url).await.unwrap()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t35_manual_commit_in_mysql_is_a_hazard() {
+#[tokio::test(flavor = "multi_thread")] // Covers T35.
+async fn manual_commit_in_mysql_is_a_hazard() {
     let url = crate::mysql::SERVER.create_database("manual_commit").unwrap();
     check_manual_commit(MySqlDatabase::open(&url).await.unwrap()).await;
 }
 
 /// `billing` is first attached after the coordinator's backup, and is down during the release.
-#[tokio::test(flavor = "multi_thread")]
-async fn t35_database_that_returns_after_a_release_raises_a_hazard() {
+#[tokio::test(flavor = "multi_thread")] // Covers T35.
+async fn database_that_returns_after_a_release_raises_a_hazard() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("returning", directory.path()).await;
     let [stock_file, billing_file] =

@@ -100,8 +100,8 @@ async fn check_restore<S: StepStore + FencingStore>(
     provider.idle(&orders.database).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t34_point_in_time_restore_of_postgres_holds_branches_and_steps() {
+#[tokio::test(flavor = "multi_thread")] // Covers T34.
+async fn point_in_time_restore_of_postgres_holds_branches_and_steps() {
     let server = PrivateServer::postgres().unwrap();
     let url = server.create_database("orders").unwrap();
     server.create_database("stock").unwrap();
@@ -121,8 +121,8 @@ async fn t34_point_in_time_restore_of_postgres_holds_branches_and_steps() {
     assert_eq!(Box::pin(effects).await, "try payment, confirm payment");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t34_restore_of_mysql_holds_branches_and_steps() {
+#[tokio::test(flavor = "multi_thread")] // Covers T34.
+async fn restore_of_mysql_holds_branches_and_steps() {
     let server = crate::start_mysql().unwrap();
     let url = server.create_database("orders").unwrap();
     server.create_database("stock").unwrap();
@@ -138,8 +138,8 @@ async fn t34_restore_of_mysql_holds_branches_and_steps() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t34_only_a_failover_to_a_lagging_standby_is_a_loss() {
+#[tokio::test(flavor = "multi_thread")] // Covers T34.
+async fn only_a_failover_to_a_lagging_standby_is_a_loss() {
     let (primary, directory) = (PrivateServer::postgres().unwrap(), tempfile::tempdir().unwrap());
     let url = primary.create_database("stock").unwrap();
     let standby = primary.start_standby().unwrap();
@@ -190,8 +190,8 @@ async fn t34_only_a_failover_to_a_lagging_standby_is_a_loss() {
 
 /// The second restore returns to a time at which `stock` has prepared a transaction that `orders` has not. No operator has released
 /// the first loss, which also outlasts the services and the leader.
-#[tokio::test(flavor = "multi_thread")]
-async fn t34_second_restore_before_a_release_is_held_too() {
+#[tokio::test(flavor = "multi_thread")] // Covers T34.
+async fn second_restore_before_a_release_is_held_too() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("twice", directory.path()).await;
     let server = PrivateServer::postgres().unwrap();
@@ -238,8 +238,8 @@ async fn t34_second_restore_before_a_release_is_held_too() {
 }
 
 /// The copy stands for a restored file, and for a clone that someone has started against the original's coordinator.
-#[tokio::test(flavor = "multi_thread")]
-async fn t34_outdated_file_is_held_and_does_not_stop_its_original() {
+#[tokio::test(flavor = "multi_thread")] // Covers T34.
+async fn outdated_file_is_held_and_does_not_stop_its_original() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("outdated", directory.path()).await;
     let path = |name: &str| directory.path().join(name);

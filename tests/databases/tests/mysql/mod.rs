@@ -128,8 +128,8 @@ impl MySqlShop {
 
 /// E1: MariaDB loses a branch whose outcome arrives while its connection closes, and another process or a timeout may close
 /// that at any moment. So an outcome is not even tried while the connection is open.
-#[tokio::test(flavor = "multi_thread")]
-async fn e1_outcome_is_sent_only_after_the_branchs_connection_has_closed() {
+#[tokio::test(flavor = "multi_thread")] // Covers E1.
+async fn outcome_is_sent_only_after_the_branchs_connection_has_closed() {
     // The server's counters include every database.
     let server = crate::start_mysql().unwrap();
     let mut shop = MySqlShop::new(&server).await;
@@ -151,8 +151,8 @@ async fn e1_outcome_is_sent_only_after_the_branchs_connection_has_closed() {
 /// E1: on MariaDB, a prepared branch is bound to its connection while that is open, so another process must
 /// kill the connection before it can finish the branch. If the connection was already killed externally, any
 /// process can finish the branch.
-#[tokio::test(flavor = "multi_thread")]
-async fn e1_branch_can_be_finished_with_or_without_its_connection() {
+#[tokio::test(flavor = "multi_thread")] // Covers E1.
+async fn branch_can_be_finished_with_or_without_its_connection() {
     let mut shop = MySqlShop::new(&SERVER).await;
     let other = open(&shop.url).await.unwrap();
     let branch = shop.prepared(SELL).await;
@@ -178,8 +178,8 @@ async fn e1_branch_can_be_finished_with_or_without_its_connection() {
 
 /// E1: the owner finishes a branch while another process is about to kill its connection. The connection is
 /// reused only if no kill is pending.
-#[tokio::test(flavor = "multi_thread")]
-async fn e1_mariadb_connection_that_may_be_killed_is_not_reused() {
+#[tokio::test(flavor = "multi_thread")] // Covers E1.
+async fn mariadb_connection_that_may_be_killed_is_not_reused() {
     let mut shop = MySqlShop::new(&SERVER).await;
     let connection_id = async |connection: &mut MySqlConnection| -> u64 {
         let id = sqlx::query_scalar("SELECT CAST(CONNECTION_ID() AS UNSIGNED)");
@@ -303,8 +303,8 @@ async fn constraints_are_checked_although_an_earlier_branch_disabled_them() {
 }
 
 /// MySQL has no such bulk load, and keeps the earlier write.
-#[tokio::test(flavor = "multi_thread")]
-async fn t23_a_bulk_load_undoes_no_write_unnoticed() {
+#[tokio::test(flavor = "multi_thread")] // Covers T23.
+async fn a_bulk_load_undoes_no_write_unnoticed() {
     const LOAD: &str = "SET unique_checks = 0, foreign_key_checks = 0; \
                         INSERT IGNORE INTO loaded VALUES (1); INSERT IGNORE INTO loaded VALUES (1)";
     const CREATE: &str = "CREATE TABLE loaded (id INT PRIMARY KEY)";
@@ -337,8 +337,8 @@ async fn t23_a_bulk_load_undoes_no_write_unnoticed() {
 
 /// E7: `forget` deletes the commit markers of finished branches, but not the locked marker of an in-doubt
 /// branch.
-#[tokio::test(flavor = "multi_thread")]
-async fn e7_commit_markers_are_pruned_despite_in_doubt_branch() {
+#[tokio::test(flavor = "multi_thread")] // Covers E7.
+async fn commit_markers_are_pruned_despite_in_doubt_branch() {
     let mut shop = MySqlShop::new(&SERVER).await;
     let done = shop.prepared("INSERT INTO items VALUES ('nut', 1)").await;
     shop.store.commit(&done).await.unwrap();
@@ -361,8 +361,8 @@ async fn e7_commit_markers_are_pruned_despite_in_doubt_branch() {
 }
 
 /// E8: a deadlock victim is advised to retry in a new transaction.
-#[tokio::test(flavor = "multi_thread")]
-async fn e8_deadlock_advises_new_transaction() {
+#[tokio::test(flavor = "multi_thread")] // Covers E8.
+async fn deadlock_advises_new_transaction() {
     let mut shop = MySqlShop::new(&SERVER).await;
     run(&mut shop.admin, "INSERT INTO items VALUES ('nut', 3)")
         .await
@@ -441,8 +441,8 @@ async fn prepare_blocked_by_backup_fails_at_deadline() {
 
 /// A MariaDB replica lists its primary's prepared branches. Finishing one of them on the replica would break
 /// replication.
-#[tokio::test(flavor = "multi_thread")]
-async fn t36_mariadb_replica_is_rejected_and_its_primary_has_a_risk() {
+#[tokio::test(flavor = "multi_thread")] // Covers T36.
+async fn mariadb_replica_is_rejected_and_its_primary_has_a_risk() {
     let (primary, replica) = (PrivateServer::mariadb(), PrivateServer::mariadb());
     let (primary, replica) = (primary.unwrap(), replica.unwrap());
     for (server, id) in [(&primary, "1"), (&replica, "2")] {
@@ -563,8 +563,8 @@ async fn concurrent_opens_share_one_identity_and_need_only_dml_privileges() {
 }
 
 /// No replica would receive the writes.
-#[tokio::test(flavor = "multi_thread")]
-async fn t25_session_that_skips_the_binary_log_is_rejected() {
+#[tokio::test(flavor = "multi_thread")] // Covers T25.
+async fn session_that_skips_the_binary_log_is_rejected() {
     let server = crate::start_mysql().unwrap();
     server
         .start_with(&[("log_bin", "binlog"), ("sync_binlog", "1")])
@@ -583,8 +583,8 @@ async fn t25_session_that_skips_the_binary_log_is_rejected() {
     assert!(rejection.contains("turn on sql_log_bin"), "{rejection}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn c14_every_start_checks_the_database_although_it_is_already_bound() {
+#[tokio::test(flavor = "multi_thread")] // Covers C14.
+async fn every_start_checks_the_database_although_it_is_already_bound() {
     let coordinator = synod::testing::Coordinator::start().await.unwrap();
     let url = SERVER.create_database("checked_again").unwrap();
     let start = async || {

@@ -25,8 +25,8 @@ async fn warnings(url: &str) -> String {
     attach_warnings(async { MySqlDatabase::open(url).await.unwrap() }).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn e11_t36_online_alter_is_a_risk_and_both_remedies_keep_the_branch() -> Result<(), BoxError> {
+#[tokio::test(flavor = "multi_thread")] // Covers E11, T36.
+async fn online_alter_is_a_risk_and_both_remedies_keep_the_branch() -> Result<(), BoxError> {
     let server = PrivateServer::mariadb()?;
     let mut shop = MySqlShop::new(&server).await;
     let url = shop.url.clone();
@@ -89,8 +89,8 @@ async fn vector_index_is_warned_about_and_fails_the_prepare() -> Result<(), BoxE
 }
 
 /// E10: unlike a duplicate key, error 1020 rolls the whole transaction back.
-#[tokio::test(flavor = "multi_thread")]
-async fn e10_work_that_ignores_a_snapshot_conflict_writes_nothing() -> Result<(), BoxError> {
+#[tokio::test(flavor = "multi_thread")] // Covers E10.
+async fn work_that_ignores_a_snapshot_conflict_writes_nothing() -> Result<(), BoxError> {
     async fn work(tx: &mut sqlx::MySqlConnection, url: &str, item: &str) -> Result<(), BoxError> {
         let insert = format!("INSERT IGNORE INTO items VALUES ('{item}', 0)");
         run(tx, "SELECT * FROM items").await?;
@@ -128,8 +128,8 @@ async fn e10_work_that_ignores_a_snapshot_conflict_writes_nothing() -> Result<()
 
 /// Other agents find an overdue transaction by its id in the process list. On 11.8, detaching a branch sets
 /// `pseudo_thread_id`, and with it `CONNECTION_ID()`, to 0.
-#[tokio::test(flavor = "multi_thread")]
-async fn t24_connection_that_has_detached_a_branch_publishes_under_its_real_id() -> Result<(), BoxError> {
+#[tokio::test(flavor = "multi_thread")] // Covers T24.
+async fn connection_that_has_detached_a_branch_publishes_under_its_real_id() -> Result<(), BoxError> {
     let shop = MySqlShop::new(&SERVER).await;
     let agent = Agent::start(&shop.url).await?;
     let mut connection = connect(&shop.url).await;

@@ -239,8 +239,8 @@ async fn ignored_error_fails_prepare_if_server_rolled_back() {
 }
 
 /// D11: cancelling the caller at any point leaves no branch open.
-#[tokio::test(flavor = "multi_thread")]
-async fn d11_cancelled_branch_releases_its_locks() {
+#[tokio::test(flavor = "multi_thread")] // Covers D11.
+async fn cancelled_branch_releases_its_locks() {
     let mut shop = MySqlShop::new(&SERVER).await;
     for cancel_after in (0..1000).step_by(20) {
         let context = branch(Duration::from_secs(60));

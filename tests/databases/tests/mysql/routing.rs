@@ -3,8 +3,8 @@
 use super::shared::instances::{BranchKind, TwoInstances};
 
 /// B23: commits and aborts go to the instance that voted.
-#[tokio::test(flavor = "multi_thread")]
-async fn b23_branches_of_the_second_instance_cause_no_kill() {
+#[tokio::test(flavor = "multi_thread")] // Covers B23.
+async fn branches_of_the_second_instance_cause_no_kill() {
     // The counter is global, so the server is not shared.
     let server = crate::start_mysql().unwrap();
     let mut shop = TwoInstances::start(&server, "no_kill").await;

@@ -69,14 +69,14 @@ async fn publish(store: &MySqlDatabase, key: Vec<u8>) -> MySqlTransaction {
     tx
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn h3_rollback_of_a_publisher_affects_no_other_key() {
+#[tokio::test(flavor = "multi_thread")] // Covers H3.
+async fn rollback_of_a_publisher_affects_no_other_key() {
     check_rollback_of_holder(async |store, number| publish(store, vec![number]).await).await;
 }
 
 /// Publishers that use SQL alone must be able to take the same lock.
-#[tokio::test(flavor = "multi_thread")]
-async fn h4_key_locks_its_documented_slot_even_if_the_row_was_deleted() {
+#[tokio::test(flavor = "multi_thread")] // Covers H4.
+async fn key_locks_its_documented_slot_even_if_the_row_was_deleted() {
     let mut shop = super::MySqlShop::new(&SERVER).await;
     let subscribe = "INSERT INTO synod_outbox_subscription (consumer, topic) VALUES ('billing', 'sold')";
     run(&mut shop.admin, subscribe).await.unwrap();
@@ -102,8 +102,8 @@ async fn rollback_of_an_inbox_handler_affects_no_other_message() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn c6_rollback_behind_the_barrier_affects_no_other_step() {
+#[tokio::test(flavor = "multi_thread")] // Covers C6.
+async fn rollback_behind_the_barrier_affects_no_other_step() {
     let branch = branch(PATIENCE).branch;
     check_rollback_of_holder(async |store, number| {
         let number = number.into();

@@ -115,8 +115,8 @@ struct Case {
     expected: Vec<String>,
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn e12_documented_changes_wait_for_branches_and_keep_their_outcomes() {
+#[tokio::test(flavor = "multi_thread")] // Covers E12.
+async fn documented_changes_wait_for_branches_and_keep_their_outcomes() {
     let service = Service::start().await;
     let cases = service.cases(documented_statements()).await;
     for client in [Client::Library, Client::Sdk] {
@@ -136,8 +136,8 @@ async fn e12_documented_changes_wait_for_branches_and_keep_their_outcomes() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn e12_documented_changes_that_time_out_can_be_repeated() {
+#[tokio::test(flavor = "multi_thread")] // Covers E12.
+async fn documented_changes_that_time_out_can_be_repeated() {
     let service = Service::start().await;
     let cases = service.cases(documented_statements()).await;
     for client in [Client::Library, Client::Sdk] {
@@ -151,8 +151,8 @@ async fn e12_documented_changes_that_time_out_can_be_repeated() {
 }
 
 /// A restart leaves no difference between the library's branches and an SDK's.
-#[tokio::test(flavor = "multi_thread")]
-async fn e12_documented_changes_keep_the_outcomes_of_branches_that_survived_a_crash() {
+#[tokio::test(flavor = "multi_thread")] // Covers E12.
+async fn documented_changes_keep_the_outcomes_of_branches_that_survived_a_crash() {
     let service = Service::start().await;
     let cases = service.cases(documented_statements()).await;
     let mut waiting = service.prepare_each(&cases, Client::Library).await;
@@ -178,8 +178,8 @@ async fn e12_documented_changes_keep_the_outcomes_of_branches_that_survived_a_cr
 }
 
 /// The branch writes only the referenced table, and its outcome decides whether the key is valid.
-#[tokio::test(flavor = "multi_thread")]
-async fn e12_new_foreign_key_is_validated_against_the_outcome_of_a_branch() {
+#[tokio::test(flavor = "multi_thread")] // Covers E12.
+async fn new_foreign_key_is_validated_against_the_outcome_of_a_branch() {
     let service = Service::start().await;
     let statement = documented_statements().find(|statement| statement.contains("ADD FOREIGN KEY"));
     for client in [Client::Library, Client::Sdk] {
@@ -206,8 +206,8 @@ async fn e12_new_foreign_key_is_validated_against_the_outcome_of_a_branch() {
 }
 
 /// E11: shows that these tests can detect a lost branch, and that `LOCK=SHARED` is still needed.
-#[tokio::test(flavor = "multi_thread")]
-async fn e11_online_copy_loses_a_committed_branch_on_newer_mariadb() {
+#[tokio::test(flavor = "multi_thread")] // Covers E11.
+async fn online_copy_loses_a_committed_branch_on_newer_mariadb() {
     if !is_at_least(super::SERVER.url(), "110200").await {
         return;
     }

@@ -16,8 +16,8 @@ async fn roll_back(connection: &mut MySqlConnection, script: &str) -> sqlx::Resu
     run(connection, &format!("XA END {xid}; XA ROLLBACK {xid}")).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn e10_branch_writes_nothing_after_a_silent_rollback() -> Result<(), BoxError> {
+#[tokio::test(flavor = "multi_thread")] // Covers E10.
+async fn branch_writes_nothing_after_a_silent_rollback() -> Result<(), BoxError> {
     let server = crate::start_mysql()?;
     let mut shop = MySqlShop::new(&server).await;
     run(
@@ -38,8 +38,8 @@ async fn e10_branch_writes_nothing_after_a_silent_rollback() -> Result<(), BoxEr
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn e10_sdk_writes_nothing_after_a_silent_rollback_and_keeps_its_autocommit() -> Result<(), BoxError> {
+#[tokio::test(flavor = "multi_thread")] // Covers E10.
+async fn sdk_writes_nothing_after_a_silent_rollback_and_keeps_its_autocommit() -> Result<(), BoxError> {
     let mut shop = MySqlShop::new(&SERVER).await;
     let agent = Agent::start(&shop.url).await?;
 

@@ -34,8 +34,8 @@ where
     Ok([&before, &after_begin, &after_statement].map(is_accepted))
 }
 
-#[tokio::test]
-async fn t32_lock_must_precede_the_begin_of_a_snapshot_on_postgres() -> Result<(), BoxError> {
+#[tokio::test] // Covers T32.
+async fn lock_must_precede_the_begin_of_a_snapshot_on_postgres() -> Result<(), BoxError> {
     let shop = Shop::start().await?;
     assert_eq!(accepted_locks(&shop.synod, &shop.orders).await?, [true; 3]);
     let strict = shop.orders.with(|db| db.isolation(Isolation::RepeatableRead));
@@ -43,8 +43,8 @@ async fn t32_lock_must_precede_the_begin_of_a_snapshot_on_postgres() -> Result<(
     Ok(())
 }
 
-#[tokio::test]
-async fn t32_lock_must_precede_the_first_statement_of_a_snapshot_on_mysql() -> Result<(), BoxError> {
+#[tokio::test] // Covers T32.
+async fn lock_must_precede_the_first_statement_of_a_snapshot_on_mysql() -> Result<(), BoxError> {
     let (shop, mysql) = (Shop::start().await?, crate::start_mysql()?);
     let store = MySqlDatabase::open(&mysql.create_database("orders")?).await?;
     let orders = shop.synod.attach(store).await?;

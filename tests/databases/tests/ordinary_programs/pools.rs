@@ -15,8 +15,8 @@ use super::{CREATE, INSERT, Server, Shop, effects};
 
 const REMEDY: &str = "synod::outside";
 
-#[tokio::test]
-async fn t30_write_on_the_pool_fails_once_even_if_its_error_is_ignored() -> Result<(), BoxError> {
+#[tokio::test] // Covers T30.
+async fn write_on_the_pool_fails_once_even_if_its_error_is_ignored() -> Result<(), BoxError> {
     let shop = Shop::start().await?;
     // An ORM keeps a clone. The first round has an idle connection, and the second must open one.
     let pool = shop.orders.pool().clone();
@@ -38,8 +38,8 @@ async fn t30_write_on_the_pool_fails_once_even_if_its_error_is_ignored() -> Resu
     Ok(())
 }
 
-#[tokio::test]
-async fn t30_transaction_inside_another_commits_only_in_outside() -> Result<(), BoxError> {
+#[tokio::test] // Covers T30.
+async fn transaction_inside_another_commits_only_in_outside() -> Result<(), BoxError> {
     let shop = Shop::start().await?;
     let reserve = async |name: &str| {
         let reserving = shop.synod.transaction(async |txn| {
@@ -70,8 +70,8 @@ async fn t30_transaction_inside_another_commits_only_in_outside() -> Result<(), 
     Ok(())
 }
 
-#[tokio::test]
-async fn t30_other_work_on_the_same_task_keeps_the_pool() -> Result<(), BoxError> {
+#[tokio::test] // Covers T30.
+async fn other_work_on_the_same_task_keeps_the_pool() -> Result<(), BoxError> {
     let shop = Shop::start().await?;
     let is_written = tokio::sync::Notify::new();
     let waiting = shop.synod.transaction(async |_| {
@@ -92,8 +92,8 @@ async fn t30_other_work_on_the_same_task_keeps_the_pool() -> Result<(), BoxError
     Ok(())
 }
 
-#[tokio::test]
-async fn t30_callee_may_use_the_pool_only_in_its_hooks() -> Result<(), BoxError> {
+#[tokio::test] // Covers T30.
+async fn callee_may_use_the_pool_only_in_its_hooks() -> Result<(), BoxError> {
     let shop = Shop::start().await?;
     let (for_escape, stock) = (shop.stock.clone(), shop.stock.clone());
     let escape = async move |_: IncomingCall| {
@@ -135,8 +135,8 @@ async fn t30_callee_may_use_the_pool_only_in_its_hooks() -> Result<(), BoxError>
     Ok(())
 }
 
-#[tokio::test]
-async fn t30_applications_own_pool_is_guarded_and_keeps_its_setup_outside() -> Result<(), BoxError> {
+#[tokio::test] // Covers T30.
+async fn applications_own_pool_is_guarded_and_keeps_its_setup_outside() -> Result<(), BoxError> {
     let shop = Shop::start().await?;
     let options = PgPoolOptions::new().after_connect(|connection, _| {
         Box::pin(async { connection.execute("SET shop.tenant = 'acme'").await.map(drop) })
@@ -156,8 +156,8 @@ async fn t30_applications_own_pool_is_guarded_and_keeps_its_setup_outside() -> R
     Ok(())
 }
 
-#[tokio::test]
-async fn t30_handler_of_a_barrier_cannot_write_on_the_pool() -> Result<(), BoxError> {
+#[tokio::test] // Covers T30.
+async fn handler_of_a_barrier_cannot_write_on_the_pool() -> Result<(), BoxError> {
     let shop = Shop::start().await?;
     let barrier = synod::steps::Barrier::builder(&shop.stock, "holds")
         .open()
@@ -175,8 +175,8 @@ async fn t30_handler_of_a_barrier_cannot_write_on_the_pool() -> Result<(), BoxEr
     Ok(())
 }
 
-#[tokio::test]
-async fn t30_handler_of_an_inbox_cannot_write_on_the_pool() -> Result<(), BoxError> {
+#[tokio::test] // Covers T30.
+async fn handler_of_an_inbox_cannot_write_on_the_pool() -> Result<(), BoxError> {
     let shop = Shop::start().await?;
     let stock = shop.stock.clone();
     let inbox = Inbox::builder(&shop.stock, "stock").handle("placed", move |_, _tx| {

@@ -23,8 +23,8 @@ fn contains(path: &Path, text: &str) -> bool {
     }
 }
 
-#[tokio::test]
-async fn t31_log_has_no_text_and_a_timeline_no_values() -> Result<(), BoxError> {
+#[tokio::test] // Covers T31.
+async fn log_has_no_text_and_a_timeline_no_values() -> Result<(), BoxError> {
     let directory = tempfile::tempdir()?;
     let mut cluster = Cluster::new("private", directory.path()).with_stable_leader();
     cluster.start_all().await;

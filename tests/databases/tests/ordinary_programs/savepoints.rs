@@ -32,8 +32,8 @@ async fn expect_rejection(txn: Transaction) {
     assert!(is_explained && !synod::is_retryable(&error), "{error}");
 }
 
-#[tokio::test]
-async fn t29_undone_call_or_write_elsewhere_prevents_the_commit() -> Result<(), BoxError> {
+#[tokio::test] // Covers T29.
+async fn undone_call_or_write_elsewhere_prevents_the_commit() -> Result<(), BoxError> {
     let shop = Shop::start().await?;
     let server = start_stock(&shop).await?;
 
@@ -60,8 +60,8 @@ async fn t29_undone_call_or_write_elsewhere_prevents_the_commit() -> Result<(), 
     Ok(())
 }
 
-#[tokio::test]
-async fn t29_discarded_calls_and_other_tasks_do_not_count() -> Result<(), BoxError> {
+#[tokio::test] // Covers T29.
+async fn discarded_calls_and_other_tasks_do_not_count() -> Result<(), BoxError> {
     let shop = Shop::start().await?;
     let server = start_stock(&shop).await?;
     let txn = shop.synod.begin();
@@ -98,8 +98,8 @@ async fn t29_discarded_calls_and_other_tasks_do_not_count() -> Result<(), BoxErr
     Ok(())
 }
 
-#[tokio::test]
-async fn t29_rollback_drops_only_its_own_hooks() -> Result<(), BoxError> {
+#[tokio::test] // Covers T29.
+async fn rollback_drops_only_its_own_hooks() -> Result<(), BoxError> {
     let shop = Shop::start().await?;
     let (events, mut received) = mpsc::unbounded_channel();
     let orders = shop.orders.clone();
@@ -136,8 +136,8 @@ async fn t29_rollback_drops_only_its_own_hooks() -> Result<(), BoxError> {
     Ok(())
 }
 
-#[tokio::test]
-async fn t29_undone_call_prevents_the_commit_on_mysql() -> Result<(), BoxError> {
+#[tokio::test] // Covers T29.
+async fn undone_call_prevents_the_commit_on_mysql() -> Result<(), BoxError> {
     let (shop, mysql) = (Shop::start().await?, crate::start_mysql()?);
     let server = start_stock(&shop).await?;
     let store = MySqlDatabase::open(&mysql.create_database("orders")?).await?;

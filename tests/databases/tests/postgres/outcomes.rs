@@ -18,8 +18,8 @@ fn detail(effect: FinishResult) -> String {
 }
 
 /// D8: an operator has finished the branch manually in the server.
-#[tokio::test(flavor = "multi_thread")]
-async fn d8_manual_outcome_is_proven_by_marker() {
+#[tokio::test(flavor = "multi_thread")] // Covers D8.
+async fn manual_outcome_is_proven_by_marker() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let name = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
 
@@ -160,8 +160,8 @@ async fn new_process_commits_while_vacuum_full_waits_for_the_markers() {
 }
 
 /// D2, D3: a prepared branch survives a crash and the promotion of a standby.
-#[tokio::test(flavor = "multi_thread")]
-async fn d2_d3_prepared_branch_survives_crash_and_failover() {
+#[tokio::test(flavor = "multi_thread")] // Covers D2, D3.
+async fn prepared_branch_survives_crash_and_failover() {
     let server = PrivateServer::postgres().unwrap();
     let shop = PostgresShop::new(&server).await;
     let branch = shop.prepared(SELL).await;

@@ -80,8 +80,8 @@ async fn shared_branch_works_with_user_supplied_pool() {
 }
 
 /// T15: the log has the outcome, although there is only one branch.
-#[tokio::test(flavor = "multi_thread")]
-async fn t7_handle_keeps_the_outcome_of_a_cancelled_commit() {
+#[tokio::test(flavor = "multi_thread")] // Covers T7.
+async fn handle_keeps_the_outcome_of_a_cancelled_commit() {
     let (_directory, _cluster, participant) = coordinator("outcomes").await;
     let url = SERVER.create_database("outcomes").unwrap();
     let mut admin = connect(&url).await;

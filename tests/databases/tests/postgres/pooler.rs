@@ -69,8 +69,8 @@ async fn pool(clients: TcpListener, mut server: TcpStream) -> io::Result<()> {
 }
 
 /// D10: a transaction-mode pooler would share one connection among several branches.
-#[tokio::test(flavor = "multi_thread")]
-async fn d10_transaction_mode_pooler_is_rejected() {
+#[tokio::test(flavor = "multi_thread")] // Covers D10.
+async fn transaction_mode_pooler_is_rejected() {
     let address = SERVER.url().rsplit_once('@').unwrap().1;
     let server = TcpStream::connect(address).await.unwrap();
     let clients = TcpListener::bind("127.0.0.1:0").await.unwrap();

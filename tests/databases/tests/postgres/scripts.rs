@@ -22,8 +22,8 @@ async fn start_agent(database: &str) -> (InProcessAgent, String) {
     (InProcessAgent::start(&url).await, url)
 }
 
-#[tokio::test]
-async fn t24_end_script_succeeds_only_on_the_connection_of_its_begin_script() {
+#[tokio::test] // Covers T24.
+async fn end_script_succeeds_only_on_the_connection_of_its_begin_script() {
     let (agent, url) = start_agent("swapped_scripts").await;
     for kind in ScopeKind::ALL {
         for work in SESSION_CHANGES {
@@ -47,8 +47,8 @@ async fn t24_end_script_succeeds_only_on_the_connection_of_its_begin_script() {
     }
 }
 
-#[tokio::test]
-async fn t24_end_script_fails_in_a_later_transaction_of_its_connection() {
+#[tokio::test] // Covers T24.
+async fn end_script_fails_in_a_later_transaction_of_its_connection() {
     let (agent, url) = start_agent("late_scripts").await;
     for kind in ScopeKind::ALL {
         let mut connection = connect(&url).await;
@@ -69,8 +69,8 @@ async fn t24_end_script_fails_in_a_later_transaction_of_its_connection() {
     }
 }
 
-#[tokio::test]
-async fn t24_two_scopes_cannot_begin_in_one_local_transaction() {
+#[tokio::test] // Covers T24.
+async fn two_scopes_cannot_begin_in_one_local_transaction() {
     let (agent, url) = start_agent("shared_connection").await;
     let mut connection = connect(&url).await;
     let first = agent.open(ScopeKind::Branch, DEADLINE_MS).await;
@@ -84,8 +84,8 @@ async fn t24_two_scopes_cannot_begin_in_one_local_transaction() {
 }
 
 /// The session's role has no access to Synod's schema.
-#[tokio::test]
-async fn t24_scripts_set_their_limits_for_one_transaction_and_keep_the_other_settings() {
+#[tokio::test] // Covers T24.
+async fn scripts_set_their_limits_for_one_transaction_and_keep_the_other_settings() {
     const KEPT: [&str; 4] = [
         "role",
         "search_path",

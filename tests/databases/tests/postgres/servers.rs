@@ -52,8 +52,8 @@ async fn server_without_durable_prepare_is_rejected() {
 }
 
 /// D9: several processes open a new database at the same time.
-#[tokio::test(flavor = "multi_thread")]
-async fn d9_concurrent_opens_share_one_identity() {
+#[tokio::test(flavor = "multi_thread")] // Covers D9.
+async fn concurrent_opens_share_one_identity() {
     let url = SERVER.create_database("started_together").unwrap();
     let starts: Vec<_> = (0..10)
         .map(|_| {
@@ -72,8 +72,8 @@ async fn d9_concurrent_opens_share_one_identity() {
 }
 
 /// D4: the documented privileges are sufficient.
-#[tokio::test(flavor = "multi_thread")]
-async fn d4_documented_privileges_are_sufficient() {
+#[tokio::test(flavor = "multi_thread")] // Covers D4.
+async fn documented_privileges_are_sufficient() {
     let transcript = transcript!();
     let mut shop = PostgresShop::new(&SERVER).await;
     let url = role(&mut shop, "seller").await;
@@ -104,8 +104,8 @@ async fn d4_documented_privileges_are_sufficient() {
     transcript.add("another role's branch", open(&other).await.unwrap_err());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d4_login_finishes_the_branches_of_another_with_their_shared_role() {
+#[tokio::test(flavor = "multi_thread")] // Covers D4.
+async fn login_finishes_the_branches_of_another_with_their_shared_role() {
     let transcript = transcript!();
     let mut shop = PostgresShop::new(&SERVER).await;
     let (blue, green) = (role(&mut shop, "blue").await, role(&mut shop, "green").await);
@@ -236,8 +236,8 @@ async fn system_tables_can_use_dedicated_schema() {
 }
 
 /// D4: either of the suggested statements is sufficient.
-#[tokio::test(flavor = "multi_thread")]
-async fn d4_role_that_cannot_create_the_schema_is_told_what_it_needs() {
+#[tokio::test(flavor = "multi_thread")] // Covers D4.
+async fn role_that_cannot_create_the_schema_is_told_what_it_needs() {
     for (name, fix) in [
         ("creator", "GRANT CREATE ON DATABASE creator TO creator"),
         ("tenant", "CREATE SCHEMA synod AUTHORIZATION tenant"),
@@ -257,8 +257,8 @@ async fn d4_role_that_cannot_create_the_schema_is_told_what_it_needs() {
 }
 
 /// J9: builds before 0.1.0 put the tables there by default.
-#[tokio::test(flavor = "multi_thread")]
-async fn j9_tables_in_the_applications_schema_are_not_ignored() {
+#[tokio::test(flavor = "multi_thread")] // Covers J9.
+async fn tables_in_the_applications_schema_are_not_ignored() {
     let url = SERVER.create_database("in_public").unwrap();
     let open_in = async |schema| PostgresOptions::default().schema(schema).open(&url).await;
     open_in("public").await.unwrap();

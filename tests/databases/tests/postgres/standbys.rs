@@ -16,8 +16,8 @@ use super::{PostgresShop, SELL, SERVER, open, run, text};
 use crate::message_tables::delivery;
 use crate::{CLUSTER_ID, branch, retry_until_ok};
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t25_cancelled_wait_for_the_standby_is_no_success() {
+#[tokio::test(flavor = "multi_thread")] // Covers T25.
+async fn cancelled_wait_for_the_standby_is_no_success() {
     let server = PrivateServer::postgres().unwrap();
     let standby = standby::start_synchronous(&server).await;
     let mut shop = PostgresShop::new(&server).await;
@@ -101,8 +101,8 @@ async fn t25_cancelled_wait_for_the_standby_is_no_success() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t25_synchronous_commit_is_raised_whatever_the_url_and_the_work_have_set() {
+#[tokio::test(flavor = "multi_thread")] // Covers T25.
+async fn synchronous_commit_is_raised_whatever_the_url_and_the_work_have_set() {
     let mut shop = PostgresShop::new(&SERVER).await;
     // A deferred trigger runs as part of the prepare or the commit.
     let record_level = "CREATE TABLE levels (level TEXT); \
@@ -144,8 +144,8 @@ async fn t25_synchronous_commit_is_raised_whatever_the_url_and_the_work_have_set
 
 /// The victim waits in its prepare, for a deferred constraint. That wait ends just before the signal arrives, which therefore
 /// makes the server report a prepare that the standby does not have.
-#[tokio::test(flavor = "multi_thread")]
-async fn t28_cancellation_that_reaches_a_victims_wait_for_the_standby_is_no_success() {
+#[tokio::test(flavor = "multi_thread")] // Covers T28.
+async fn cancellation_that_reaches_a_victims_wait_for_the_standby_is_no_success() {
     let server = PrivateServer::postgres().unwrap();
     let standby = standby::start_synchronous(&server).await;
     let (coordinator, url) = (Coordinator::start().await.unwrap(), create_stock(&server).await);

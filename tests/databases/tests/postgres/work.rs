@@ -26,8 +26,8 @@ async fn nested_transaction_is_savepoint() {
 }
 
 /// D1: in each of these cases `PREPARE TRANSACTION` itself would report success.
-#[tokio::test(flavor = "multi_thread")]
-async fn d1_failed_or_ended_transaction_is_not_prepared() {
+#[tokio::test(flavor = "multi_thread")] // Covers D1.
+async fn failed_or_ended_transaction_is_not_prepared() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let (context, mut tx) = shop.begin().await;
     run(&mut tx, "INSERT INTO items VALUES ('bolt', 1)")
@@ -96,8 +96,8 @@ async fn session_settings_are_reset_after_branch() {
 }
 
 /// D4: the login role owns the prepared branch, and its marker is found, whatever the work has set.
-#[tokio::test(flavor = "multi_thread")]
-async fn d4_branch_is_prepared_regardless_of_its_role_and_settings() {
+#[tokio::test(flavor = "multi_thread")] // Covers D4.
+async fn branch_is_prepared_regardless_of_its_role_and_settings() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let owner = "SELECT owner FROM pg_prepared_xacts WHERE database = current_database()";
     for set in [
@@ -158,8 +158,8 @@ async fn connection_is_closed_after_deallocate_all() {
 }
 
 /// D5: some statements make a transaction impossible to prepare, and the error gives the reason.
-#[tokio::test(flavor = "multi_thread")]
-async fn d5_unpreparable_transaction_reports_reason() {
+#[tokio::test(flavor = "multi_thread")] // Covers D5.
+async fn unpreparable_transaction_reports_reason() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let (host, port) = {
         let server = SERVER.url().rsplit_once('@').unwrap().1;
@@ -193,8 +193,8 @@ async fn d5_unpreparable_transaction_reports_reason() {
 }
 
 /// T15: a write to a foreign partition gives the local transaction no id, so it looks like one that only read.
-#[tokio::test(flavor = "multi_thread")]
-async fn t15_branch_that_wrote_only_a_foreign_partition_votes_to_abort() {
+#[tokio::test(flavor = "multi_thread")] // Covers T15.
+async fn branch_that_wrote_only_a_foreign_partition_votes_to_abort() {
     let (mut shop, mut remote) = (PostgresShop::new(&SERVER).await, PostgresShop::new(&SERVER).await);
     let (address, database) = remote.url.rsplit_once('@').unwrap().1.split_once('/').unwrap();
     let (host, port) = address.split_once(':').unwrap();
@@ -221,8 +221,8 @@ fn deferred_trigger(statement: &str) -> String {
     )
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t15_text_of_an_error_does_not_decide_the_vote() {
+#[tokio::test(flavor = "multi_thread")] // Covers T15.
+async fn text_of_an_error_does_not_decide_the_vote() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let trigger = deferred_trigger("RAISE EXCEPTION 'rejected: %', NEW.name");
     run(&mut shop.admin, &trigger).await.unwrap();
@@ -234,8 +234,8 @@ async fn t15_text_of_an_error_does_not_decide_the_vote() {
 }
 
 /// As under row-level security, the login role sees no rows, and therefore no negative count.
-#[tokio::test(flavor = "multi_thread")]
-async fn t23_deferred_trigger_runs_under_the_role_of_the_work() {
+#[tokio::test(flavor = "multi_thread")] // Covers T23.
+async fn deferred_trigger_runs_under_the_role_of_the_work() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let trigger =
         deferred_trigger("IF EXISTS (SELECT FROM own WHERE count < 0) THEN RAISE 'oversold'; END IF");
@@ -247,8 +247,8 @@ async fn t23_deferred_trigger_runs_under_the_role_of_the_work() {
     assert!(vote.unwrap_err().to_string().contains("oversold"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t23_deferred_trigger_may_violate_a_deferred_constraint_for_a_while() {
+#[tokio::test(flavor = "multi_thread")] // Covers T23.
+async fn deferred_trigger_may_violate_a_deferred_constraint_for_a_while() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let trigger = deferred_trigger("INSERT INTO sales VALUES ('nut'); INSERT INTO items VALUES ('nut', 0)");
     let sales = "CREATE TABLE sales (name TEXT REFERENCES items INITIALLY DEFERRED)";
@@ -272,8 +272,8 @@ async fn run_calls(store: &PostgresDatabase, scripts: &[&str]) -> Result<(), syn
     Ok(store.abort(&context.branch).await.map(drop)?)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t23_each_call_of_a_shared_branch_has_the_initial_constraint_modes() {
+#[tokio::test(flavor = "multi_thread")] // Covers T23.
+async fn each_call_of_a_shared_branch_has_the_initial_constraint_modes() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let tables = "CREATE TABLE sales (name TEXT CONSTRAINT item REFERENCES items INITIALLY DEFERRED); \
                   CREATE TABLE returns (name TEXT CONSTRAINT item REFERENCES items); \
@@ -305,8 +305,8 @@ async fn t23_each_call_of_a_shared_branch_has_the_initial_constraint_modes() {
     ));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t23_each_call_of_a_shared_branch_has_the_settings_of_after_connect() {
+#[tokio::test(flavor = "multi_thread")] // Covers T23.
+async fn each_call_of_a_shared_branch_has_the_settings_of_after_connect() {
     let shop = PostgresShop::new(&SERVER).await;
     let open_with = async |script: &'static str| {
         let options =
@@ -339,8 +339,8 @@ async fn create_login(shop: &mut PostgresShop, name: &str) -> String {
     shop.url.replace("//postgres@", &format!("//{name}@"))
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d4_branch_is_finished_although_a_deferred_trigger_has_changed_its_role() {
+#[tokio::test(flavor = "multi_thread")] // Covers D4.
+async fn branch_is_finished_although_a_deferred_trigger_has_changed_its_role() {
     let mut shop = PostgresShop::new(&SERVER).await;
     run(&mut shop.admin, &deferred_trigger("SET LOCAL ROLE pg_monitor"))
         .await
@@ -370,8 +370,8 @@ async fn role_that_cannot_run_the_librarys_statements_is_rejected_with_a_remedy(
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t23_branch_that_is_prepared_on_a_connection_out_of_sync_is_rolled_back_at_once() {
+#[tokio::test(flavor = "multi_thread")] // Covers T23.
+async fn branch_that_is_prepared_on_a_connection_out_of_sync_is_rolled_back_at_once() {
     let shop = PostgresShop::new(&SERVER).await;
     let (context, mut tx) = shop.begin().await;
     run(&mut tx, SELL).await.unwrap();
@@ -383,8 +383,8 @@ async fn t23_branch_that_is_prepared_on_a_connection_out_of_sync_is_rolled_back_
 }
 
 /// sqlx does not keep track of the response to a `COPY`, and takes it for that of the next statement.
-#[tokio::test(flavor = "multi_thread")]
-async fn t23_response_to_an_abandoned_copy_is_not_taken_for_a_vote() {
+#[tokio::test(flavor = "multi_thread")] // Covers T23.
+async fn response_to_an_abandoned_copy_is_not_taken_for_a_vote() {
     let mut shop = PostgresShop::new(&SERVER).await;
     run(&mut shop.admin, super::dialect::DEFERRED_UNIQUE_COUNT)
         .await
@@ -455,8 +455,8 @@ async fn publish_and_fence_under_another_role_name_the_grants_that_they_need() {
 }
 
 /// T15, C16: no branch votes read-only, so each keeps its locks until the outcome.
-#[tokio::test(flavor = "multi_thread")]
-async fn t15_every_branch_is_prepared_and_keeps_its_locks() {
+#[tokio::test(flavor = "multi_thread")] // Covers T15.
+async fn every_branch_is_prepared_and_keeps_its_locks() {
     let shop = PostgresShop::new(&SERVER).await;
     for work in [
         "SELECT * FROM items",
@@ -539,8 +539,8 @@ async fn serializable_branch_prevents_read_only_anomaly() {
 }
 
 /// D11: cancelling the caller at any point leaves no transaction open.
-#[tokio::test(flavor = "multi_thread")]
-async fn d11_cancelled_branch_releases_its_locks() {
+#[tokio::test(flavor = "multi_thread")] // Covers D11.
+async fn cancelled_branch_releases_its_locks() {
     let mut shop = PostgresShop::new(&SERVER).await;
     for cancel_after in (0..2000).step_by(20) {
         let context = branch(Duration::from_secs(60));

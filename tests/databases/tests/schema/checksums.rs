@@ -40,8 +40,8 @@ async fn assert_rejected(url: &str, release: Release, expected: &str) {
     assert_eq!(error.retry_advice(), RetryAdvice::Permanent);
 }
 
-#[test]
-fn j9_released_migrations_and_routines_are_unchanged() {
+#[test] // Covers J9.
+fn released_migrations_and_routines_are_unchanged() {
     let stores = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../participant/src/stores");
     let mut unseen = pinned();
     for directory in ["postgres", "postgres/migrations", "mysql", "mysql/migrations"] {
@@ -122,18 +122,18 @@ async fn check_versions(server: &PrivateServer, first_migration: &str) {
     assert_rejected(&url, Current, "no recorded checksum").await;
 }
 
-#[tokio::test]
-async fn j9_postgres_tables_need_the_checksums_of_this_build() {
+#[tokio::test] // Covers J9.
+async fn postgres_tables_need_the_checksums_of_this_build() {
     check_versions(&crate::postgres::SERVER, "postgres/migrations/0001_initial.sql").await;
 }
 
-#[tokio::test]
-async fn j9_mysql_tables_need_the_checksums_of_this_build() {
+#[tokio::test] // Covers J9.
+async fn mysql_tables_need_the_checksums_of_this_build() {
     check_versions(&crate::mysql::SERVER, "mysql/migrations/0001_initial.sql").await;
 }
 
-#[tokio::test]
-async fn j9_postgres_role_of_the_previous_release_needs_no_new_privileges() {
+#[tokio::test] // Covers J9.
+async fn postgres_role_of_the_previous_release_needs_no_new_privileges() {
     let admin = crate::postgres::SERVER.create_database("previous_role").unwrap();
     let url = format!("postgres://previous@{}", admin.rsplit_once('@').unwrap().1);
     let script = PostgresOptions::default().ddl(Some("previous"));
@@ -147,8 +147,8 @@ async fn j9_postgres_role_of_the_previous_release_needs_no_new_privileges() {
     assert_rejected(&url, Next, "lacks privileges on `synod_priority_priority_seq`").await;
 }
 
-#[tokio::test]
-async fn j9_second_postgres_migration_keeps_the_grants_and_waits_for_no_branch() {
+#[tokio::test] // Covers J9.
+async fn second_postgres_migration_keeps_the_grants_and_waits_for_no_branch() {
     let admin = crate::postgres::SERVER.create_database("first_version").unwrap();
     let url = format!("postgres://First@{}", admin.rsplit_once('@').unwrap().1);
     let script = PostgresOptions::default().ddl(Some("First"));
@@ -178,8 +178,8 @@ async fn j9_second_postgres_migration_keeps_the_grants_and_waits_for_no_branch()
     }
 }
 
-#[tokio::test]
-async fn j9_eighth_postgres_migration_keeps_the_grants_and_the_previous_agents_branches() {
+#[tokio::test] // Covers J9.
+async fn eighth_postgres_migration_keeps_the_grants_and_the_previous_agents_branches() {
     let admin = crate::postgres::SERVER
         .create_database("seventh_version")
         .unwrap();
@@ -210,8 +210,8 @@ async fn j9_eighth_postgres_migration_keeps_the_grants_and_the_previous_agents_b
     assert_eq!(sql(&url, markers).await, ["1", "2"]);
 }
 
-#[tokio::test]
-async fn j9_interrupted_first_migration_is_completed_on_mysql() {
+#[tokio::test] // Covers J9.
+async fn interrupted_first_migration_is_completed_on_mysql() {
     let url = crate::mysql::SERVER.create_database("interrupted_setup").unwrap();
     let script = MySqlOptions::default().ddl(None);
     let statements: Vec<_> = script.split_inclusive(";\n").take(4).collect();
@@ -220,8 +220,8 @@ async fn j9_interrupted_first_migration_is_completed_on_mysql() {
 }
 
 /// An administrator replaces a procedure by dropping it first. A process that starts in between must not fill the gap.
-#[tokio::test]
-async fn j9_previous_release_does_not_create_its_mysql_procedures_beside_newer_tables() {
+#[tokio::test] // Covers J9.
+async fn previous_release_does_not_create_its_mysql_procedures_beside_newer_tables() {
     let url = crate::mysql::SERVER.create_database("newer_procedures").unwrap();
     open(&url, Next).await.unwrap();
     sql(&url, "DROP PROCEDURE synod_publish").await;

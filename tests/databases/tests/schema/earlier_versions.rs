@@ -83,8 +83,8 @@ async fn assert_delivers<S: InboxStore>(store: S) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn j9_pending_messages_of_each_earlier_version_are_delivered_on_postgres() {
+#[tokio::test(flavor = "multi_thread")] // Covers J9.
+async fn pending_messages_of_each_earlier_version_are_delivered_on_postgres() {
     let server = PrivateServer::postgres().unwrap();
     for version in 1..next_version(server.url()) - 1 {
         let url = create_with_messages(&server, version).await;
@@ -92,8 +92,8 @@ async fn j9_pending_messages_of_each_earlier_version_are_delivered_on_postgres()
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn j9_pending_messages_of_each_earlier_version_are_delivered_on_mysql() {
+#[tokio::test(flavor = "multi_thread")] // Covers J9.
+async fn pending_messages_of_each_earlier_version_are_delivered_on_mysql() {
     let server = crate::start_mysql().unwrap();
     for version in 1..next_version(server.url()) - 1 {
         let url = create_with_messages(&server, version).await;
@@ -129,14 +129,14 @@ async fn check_earlier_names<S: InboxStore>(server: &PrivateServer, open: impl A
     url
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t36_names_from_before_an_upgrade_only_raise_an_alert_on_postgres() {
+#[tokio::test(flavor = "multi_thread")] // Covers T36.
+async fn names_from_before_an_upgrade_only_raise_an_alert_on_postgres() {
     let open = async |url: &str| PostgresDatabase::open(url).await.unwrap();
     check_earlier_names(&crate::postgres::SERVER, open).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t36_names_from_before_an_upgrade_only_raise_an_alert_on_mysql() {
+#[tokio::test(flavor = "multi_thread")] // Covers T36.
+async fn names_from_before_an_upgrade_only_raise_an_alert_on_mysql() {
     let open = async |url: &str| MySqlDatabase::open(url).await.unwrap();
     let url = check_earlier_names(&crate::mysql::SERVER, open).await;
     // An SDK's handlers may have run too, so MariaDB's replicas must not stop them.

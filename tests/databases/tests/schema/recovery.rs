@@ -17,9 +17,9 @@ const EDITED_FUNCTION: &str =
 const EDITED_PROCEDURE: &str =
     "ALTER PROCEDURE synod_lock_topic COMMENT 'Synod procedure version 1, checksum other'";
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers J9.
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn j9_branches_are_recovered_from_tables_that_every_other_command_rejects() {
+async fn branches_are_recovered_from_tables_that_every_other_command_rejects() {
     let (postgres, mysql) = (PrivateServer::postgres().unwrap(), crate::start_mysql().unwrap());
     let deployment = Deployment::start().await;
     let check_server = async |server: &PrivateServer, edited_routine: (&str, &str)| {

@@ -26,9 +26,9 @@ struct Workload {
     is_stopped: Cell<bool>,
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers J9.
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn j9_two_releases_run_side_by_side_and_lose_nothing() {
+async fn two_releases_run_side_by_side_and_lose_nothing() {
     let servers = [PrivateServer::postgres().unwrap(), crate::start_mysql().unwrap()];
     let urls = join_all(servers.iter().map(create_database)).await;
     let workload = Workload {

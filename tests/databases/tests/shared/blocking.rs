@@ -247,8 +247,8 @@ async fn prepare_fenced(store: &Store, token: u64) -> (BranchId, i64) {
 }
 
 /// I1: the blocker first inserts the lock's row, then updates it, and finally has a token that is already stale.
-#[tokio::test(flavor = "multi_thread")]
-async fn i1_newer_token_ends_the_unprepared_transaction_that_blocks_it() {
+#[tokio::test(flavor = "multi_thread")] // Covers I1.
+async fn newer_token_ends_the_unprepared_transaction_that_blocks_it() {
     let url = create_shop(&SERVER).await;
     let store = open(&url).await;
     let large = 1 << 40;
@@ -268,8 +268,8 @@ async fn i1_newer_token_ends_the_unprepared_transaction_that_blocks_it() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn i1_token_waits_for_a_transaction_with_an_equal_or_newer_token() {
+#[tokio::test(flavor = "multi_thread")] // Covers I1.
+async fn token_waits_for_a_transaction_with_an_equal_or_newer_token() {
     let url = create_shop(&SERVER).await;
     let store = open(&url).await;
     let mut previous = fence(&store, &url, 1).await.unwrap();
@@ -282,8 +282,8 @@ async fn i1_token_waits_for_a_transaction_with_an_equal_or_newer_token() {
 }
 
 /// T8, I1: only its outcome finishes a prepared branch.
-#[tokio::test(flavor = "multi_thread")]
-async fn i1_newer_token_waits_for_a_prepared_branch() {
+#[tokio::test(flavor = "multi_thread")] // Covers I1.
+async fn newer_token_waits_for_a_prepared_branch() {
     let url = create_shop(&SERVER).await;
     let store = open(&url).await;
     let (prepared, id) = prepare_fenced(&store, 1).await;
@@ -301,8 +301,8 @@ async fn i1_newer_token_waits_for_a_prepared_branch() {
 }
 
 /// I1: when MariaDB restarts, a prepared branch keeps only the locks of rows that it changed.
-#[tokio::test(flavor = "multi_thread")]
-async fn i1_prepared_branch_that_repeated_its_token_blocks_a_newer_one_after_a_restart() {
+#[tokio::test(flavor = "multi_thread")] // Covers I1.
+async fn prepared_branch_that_repeated_its_token_blocks_a_newer_one_after_a_restart() {
     let server = if is_postgres() {
         PrivateServer::postgres()
     } else {
@@ -331,8 +331,8 @@ async fn i1_prepared_branch_that_repeated_its_token_blocks_a_newer_one_after_a_r
 
 /// Each transaction waits on a different connection than the one that holds its lock, so no server sees a cycle.
 /// On MariaDB, and on MySQL without the optional privileges as here, the lock timeout ends the deadlock.
-#[tokio::test(flavor = "multi_thread")]
-async fn c15_both_transactions_of_a_deadlock_across_two_databases_commit_after_a_retry() {
+#[tokio::test(flavor = "multi_thread")] // Covers C15.
+async fn both_transactions_of_a_deadlock_across_two_databases_commit_after_a_retry() {
     let coordinator = Coordinator::start().await.unwrap();
     let participant = coordinator.participant().await.unwrap();
     let attach = async || {

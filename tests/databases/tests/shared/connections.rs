@@ -143,8 +143,8 @@ async fn behind_gateway() -> (Database, Proxy, Store) {
     (database, gateway, store)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d12_outcomes_are_applied_after_connections_go_silent() {
+#[tokio::test(flavor = "multi_thread")] // Covers D12.
+async fn outcomes_are_applied_after_connections_go_silent() {
     let (mut database, gateway, store) = behind_gateway().await;
     let _bystander = start_bystander(&database.url).await;
     let context = prepare_sale(&store).await.unwrap();
@@ -160,8 +160,8 @@ async fn d12_outcomes_are_applied_after_connections_go_silent() {
     assert_eq!(database.sold().await, 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d12_silent_idle_connections_are_replaced() {
+#[tokio::test(flavor = "multi_thread")] // Covers D12.
+async fn silent_idle_connections_are_replaced() {
     let (mut database, gateway, store) = behind_gateway().await;
     sell(&store).await.unwrap();
     gateway.silence();
@@ -172,8 +172,8 @@ async fn d12_silent_idle_connections_are_replaced() {
 }
 
 /// The requests belong to the login, the callback, the setup and the check of the server.
-#[tokio::test(flavor = "multi_thread")]
-async fn d12_connection_that_goes_silent_while_it_is_opened_is_replaced() {
+#[tokio::test(flavor = "multi_thread")] // Covers D12.
+async fn connection_that_goes_silent_while_it_is_opened_is_replaced() {
     let database = Database::new(&SERVER).await;
     let setup = if database.url.starts_with("postgres") {
         "SAVEPOINT"
@@ -195,8 +195,8 @@ async fn d12_connection_that_goes_silent_while_it_is_opened_is_replaced() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d12_startup_fails_if_its_connection_goes_silent() {
+#[tokio::test(flavor = "multi_thread")] // Covers D12.
+async fn startup_fails_if_its_connection_goes_silent() {
     let database = Database::new(&SERVER).await;
     let gateway = Proxy::to(&database.url).await;
     gateway.silence_at("information_schema");
@@ -207,8 +207,8 @@ async fn d12_startup_fails_if_its_connection_goes_silent() {
 }
 
 /// The server still holds the branch's row lock for the silent connection, so the library must end that.
-#[tokio::test(flavor = "multi_thread")]
-async fn d12_prepare_and_rollback_on_a_silent_connection_release_the_locks() {
+#[tokio::test(flavor = "multi_thread")] // Covers D12.
+async fn prepare_and_rollback_on_a_silent_connection_release_the_locks() {
     let (mut database, gateway, store) = behind_gateway().await;
     let (context, tx) = begin_sale(&store).await.unwrap();
     gateway.silence();
@@ -223,8 +223,8 @@ async fn d12_prepare_and_rollback_on_a_silent_connection_release_the_locks() {
     assert_eq!(database.sold().await, 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d12_slow_statement_is_not_cut_off() {
+#[tokio::test(flavor = "multi_thread")] // Covers D12.
+async fn slow_statement_is_not_cut_off() {
     let mut database = Database::new(&SERVER).await;
     let store = open(&database.url).await;
     run(&mut database.admin, admin::SLOW_PREPARE).await.unwrap();
@@ -232,18 +232,18 @@ async fn d12_slow_statement_is_not_cut_off() {
     assert_eq!(database.sold().await, 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d13_service_follows_a_switchover_with_a_restart() {
+#[tokio::test(flavor = "multi_thread")] // Covers D13.
+async fn service_follows_a_switchover_with_a_restart() {
     switch_over(async |server, old| admin::restart_as_standby(server, &mut old.admin).await).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d13_service_follows_a_switchover_that_closes_no_connection() {
+#[tokio::test(flavor = "multi_thread")] // Covers D13.
+async fn service_follows_a_switchover_that_closes_no_connection() {
     switch_over(async |_, old| admin::make_read_only(&mut old.admin).await).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d13_service_and_its_pool_pass_over_silent_and_read_only_hosts() {
+#[tokio::test(flavor = "multi_thread")] // Covers D13.
+async fn service_and_its_pool_pass_over_silent_and_read_only_hosts() {
     let server = admin::start_server();
     let mut old = Database::new(&server).await;
     let mut new = Database::named(&SERVER, old.name.clone()).await;
@@ -298,8 +298,8 @@ async fn switch_over(demote: impl AsyncFnOnce(&PrivateServer, &mut Database)) {
     recover(async || store.abort(&context.branch).await).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d13_server_that_restarts_with_unsafe_settings_is_rejected_until_repaired() {
+#[tokio::test(flavor = "multi_thread")] // Covers D13.
+async fn server_that_restarts_with_unsafe_settings_is_rejected_until_repaired() {
     let server = admin::start_server();
     let store = open(&Database::new(&server).await.url).await;
     server.start_with(&[admin::UNSAFE_SETTING]).unwrap();
@@ -308,8 +308,8 @@ async fn d13_server_that_restarts_with_unsafe_settings_is_rejected_until_repaire
     recover(async || sell(&store).await).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d13_other_database_under_the_same_name_is_rejected() {
+#[tokio::test(flavor = "multi_thread")] // Covers D13.
+async fn other_database_under_the_same_name_is_rejected() {
     for (column, message) in [("id", "resource id"), ("cluster_id", "cluster id")] {
         let mut database = Database::new(&SERVER).await;
         let store = open(&database.url).await;
@@ -344,8 +344,8 @@ async fn changed_password_reaches_the_connections_for_outcomes() {
     assert_eq!(database.sold().await, 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d15_failed_logins_are_an_outage_until_the_file_has_the_new_password() {
+#[tokio::test(flavor = "multi_thread")] // Covers D15.
+async fn failed_logins_are_an_outage_until_the_file_has_the_new_password() {
     let server = admin::start_server();
     let mut database = Database::new(&server).await;
     let directory = tempfile::tempdir().unwrap();
@@ -389,8 +389,8 @@ async fn d15_failed_logins_are_an_outage_until_the_file_has_the_new_password() {
     assert!(error.reason.contains("the handler cannot log in"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d15_connections_of_the_previous_user_are_replaced() {
+#[tokio::test(flavor = "multi_thread")] // Covers D15.
+async fn connections_of_the_previous_user_are_replaced() {
     let mut database = Database::new(&SERVER).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, &database.url).unwrap();
@@ -416,8 +416,8 @@ async fn d15_connections_of_the_previous_user_are_replaced() {
 }
 
 /// More requests than the role has connections wait for one row, which only an outcome releases.
-#[tokio::test(flavor = "multi_thread")]
-async fn d14_all_transactions_commit_under_a_connection_limit() {
+#[tokio::test(flavor = "multi_thread")] // Covers D14.
+async fn all_transactions_commit_under_a_connection_limit() {
     let mut database = Database::new(&SERVER).await;
     let limit = admin::limit_connections(&database.name);
     run(&mut database.admin, &limit).await.unwrap();
@@ -431,8 +431,8 @@ async fn d14_all_transactions_commit_under_a_connection_limit() {
     assert_eq!(database.sold().await, 72);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d14_outcome_is_applied_while_branches_and_other_clients_hold_all_connections() {
+#[tokio::test(flavor = "multi_thread")] // Covers D14.
+async fn outcome_is_applied_while_branches_and_other_clients_hold_all_connections() {
     let mut database = Database::new(&SERVER).await;
     let context = prepare_sale(&open(&database.url).await).await.unwrap();
     let limit = admin::limit_connections(&database.name);
@@ -450,8 +450,8 @@ async fn d14_outcome_is_applied_while_branches_and_other_clients_hold_all_connec
     assert_eq!(database.sold().await, 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn d14_statement_whose_login_hangs_takes_a_connection_that_has_become_idle() {
+#[tokio::test(flavor = "multi_thread")] // Covers D14.
+async fn statement_whose_login_hangs_takes_a_connection_that_has_become_idle() {
     let (_database, gateway, store) = behind_gateway().await;
     store.in_doubt().await.unwrap();
     // The open connections are busy for so long that the other statements try to log in.

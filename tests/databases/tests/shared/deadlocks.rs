@@ -156,8 +156,8 @@ async fn start_instances() -> (Coordinator, String, [StockService; 2]) {
     (coordinator, url, instances)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t28_victim_is_told_the_other_transaction_and_the_databases() {
+#[tokio::test(flavor = "multi_thread")] // Covers T28.
+async fn victim_is_told_the_other_transaction_and_the_databases() {
     let coordinator = Coordinator::start().await.unwrap();
     for (wait, max_connections, is_shared) in [
         ("a lock in", 4, false),
@@ -209,8 +209,8 @@ enum Resource {
     Lock(&'static str),
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t28_cycle_through_fenced_locks_has_one_victim_which_is_retried() {
+#[tokio::test(flavor = "multi_thread")] // Covers T28.
+async fn cycle_through_fenced_locks_has_one_victim_which_is_retried() {
     let (_coordinator, url, [first, second]) = start_instances().await;
     for [one, other] in [
         [Resource::Lock("a"), Resource::Lock("b")],
@@ -257,8 +257,8 @@ async fn t28_cycle_through_fenced_locks_has_one_victim_which_is_retried() {
 }
 
 /// The holder would keep its lock through every retry, so the waiter must be the victim although it is older.
-#[tokio::test(flavor = "multi_thread")]
-async fn t28_holder_of_a_lock_from_before_its_transaction_is_not_the_victim() {
+#[tokio::test(flavor = "multi_thread")] // Covers T28.
+async fn holder_of_a_lock_from_before_its_transaction_is_not_the_victim() {
     if !has_lock_views() {
         return;
     }
@@ -292,8 +292,8 @@ async fn t28_holder_of_a_lock_from_before_its_transaction_is_not_the_victim() {
 }
 
 /// The chain of waits leads from the younger transaction back to its own prepared branch, but no sibling is to blame.
-#[tokio::test(flavor = "multi_thread")]
-async fn t28_victim_cannot_commit_by_ignoring_its_error_or_discarding_its_branch() {
+#[tokio::test(flavor = "multi_thread")] // Covers T28.
+async fn victim_cannot_commit_by_ignoring_its_error_or_discarding_its_branch() {
     if !has_lock_views() {
         return;
     }
@@ -318,8 +318,8 @@ async fn t28_victim_cannot_commit_by_ignoring_its_error_or_discarding_its_branch
     assert_eq!(stock(&url).await, ["99", "99"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t28_waiting_for_the_own_transaction_is_final_only_behind_another_call() {
+#[tokio::test(flavor = "multi_thread")] // Covers T28.
+async fn waiting_for_the_own_transaction_is_final_only_behind_another_call() {
     if !has_lock_views() {
         return;
     }
@@ -354,8 +354,8 @@ async fn t28_waiting_for_the_own_transaction_is_final_only_behind_another_call()
 }
 
 /// PostgreSQL reports every prepared blocker with the same pid.
-#[tokio::test(flavor = "multi_thread")]
-async fn t28_sibling_with_a_compatible_table_lock_is_not_the_blocker() {
+#[tokio::test(flavor = "multi_thread")] // Covers T28.
+async fn sibling_with_a_compatible_table_lock_is_not_the_blocker() {
     if !is_postgres() {
         return;
     }
@@ -377,8 +377,8 @@ async fn t28_sibling_with_a_compatible_table_lock_is_not_the_blocker() {
     reader.commit().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t28_victim_is_not_retried_if_its_work_may_have_committed_another_transaction() {
+#[tokio::test(flavor = "multi_thread")] // Covers T28.
+async fn victim_is_not_retried_if_its_work_may_have_committed_another_transaction() {
     if !has_lock_views() {
         return;
     }
@@ -399,8 +399,8 @@ async fn t28_victim_is_not_retried_if_its_work_may_have_committed_another_transa
     assert!(matches!(error, Error::Unknown { .. }), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t28_queue_behind_a_slow_holder_has_no_victim() {
+#[tokio::test(flavor = "multi_thread")] // Covers T28.
+async fn queue_behind_a_slow_holder_has_no_victim() {
     let (coordinator, url) = (Coordinator::start().await.unwrap(), create_stock(&SERVER).await);
     let service = StockService::start(&coordinator, &url, Options::default().max_connections(4)).await;
     let [waiters @ .., holder] = service.begin::<13>();
@@ -437,8 +437,8 @@ pub(crate) fn intercept_cancellation(proxy: &Proxy) -> Arc<OnceLock<String>> {
     statement
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t28_late_cancellation_neither_saves_its_victim_nor_hits_the_next_transaction() {
+#[tokio::test(flavor = "multi_thread")] // Covers T28.
+async fn late_cancellation_neither_saves_its_victim_nor_hits_the_next_transaction() {
     if !has_lock_views() {
         return;
     }
@@ -520,8 +520,8 @@ async fn pool_serves_the_oldest_transaction_first_and_refuses_one_that_would_wai
 }
 
 /// Without the reserved connection, a backlog of initiators would fill both pools again after each victim.
-#[tokio::test(flavor = "multi_thread")]
-async fn t28_initiators_leave_a_connection_for_5_s_after_a_callee_has_deadlocked_in_the_pool() {
+#[tokio::test(flavor = "multi_thread")] // Covers T28.
+async fn initiators_leave_a_connection_for_5_s_after_a_callee_has_deadlocked_in_the_pool() {
     const READ: &str = "SELECT 1";
     let coordinator = Coordinator::start().await.unwrap();
     let start = async |max_connections| {

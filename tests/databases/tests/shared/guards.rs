@@ -202,8 +202,8 @@ async fn drop_nested_commit(connection: &mut Connection) {
     {}
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t23_dropped_nested_commit_undoes_no_write_of_its_own_guard() {
+#[tokio::test(flavor = "multi_thread")] // Covers T23.
+async fn dropped_nested_commit_undoes_no_write_of_its_own_guard() {
     let mut shop = AttachedShop::new(1).await;
     for is_first_bare in [false, true] {
         let txn = shop.begin(LONG_TIMEOUT);
@@ -223,8 +223,8 @@ async fn t23_dropped_nested_commit_undoes_no_write_of_its_own_guard() {
     shop.check_next_sale(&mut 0).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t23_dropped_nested_callback_undoes_no_write_of_its_own_guard() {
+#[tokio::test(flavor = "multi_thread")] // Covers T23.
+async fn dropped_nested_callback_undoes_no_write_of_its_own_guard() {
     let mut shop = AttachedShop::new(1).await;
     let mut sold_count = 0;
     for poll_count in 1..=6 {
@@ -240,8 +240,8 @@ async fn t23_dropped_nested_callback_undoes_no_write_of_its_own_guard() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t23_guard_cannot_undo_the_work_of_an_earlier_one() {
+#[tokio::test(flavor = "multi_thread")] // Covers T23.
+async fn guard_cannot_undo_the_work_of_an_earlier_one() {
     let mut shop = AttachedShop::new(1).await;
     for (is_shared, is_named) in [(false, false), (false, true), (true, false), (true, true)] {
         let txn = shop.begin(LONG_TIMEOUT);
@@ -267,8 +267,8 @@ async fn t23_guard_cannot_undo_the_work_of_an_earlier_one() {
 }
 
 /// D11: the work is dropped after one poll, after two, and so on, until it completes.
-#[tokio::test(flavor = "multi_thread")]
-async fn d11_work_dropped_at_any_await_point_votes_to_abort() {
+#[tokio::test(flavor = "multi_thread")] // Covers D11.
+async fn work_dropped_at_any_await_point_votes_to_abort() {
     let (mut shop, mut sold_count) = (AttachedShop::new(1).await, 0);
     for must_connect in [false, true] {
         for poll_count in 1.. {
@@ -310,8 +310,8 @@ async fn d11_work_dropped_at_any_await_point_votes_to_abort() {
 
 /// D11: the locks are released although the server is still running the statement, and although the
 /// application still holds the transaction.
-#[tokio::test(flavor = "multi_thread")]
-async fn d11_guard_dropped_during_a_statement_releases_its_locks() {
+#[tokio::test(flavor = "multi_thread")] // Covers D11.
+async fn guard_dropped_during_a_statement_releases_its_locks() {
     let (mut shop, mut sold_count) = (AttachedShop::new(1).await, 0);
     let holder = shop.lock_nut().await;
     for is_blocked in [true, false] {
@@ -476,8 +476,8 @@ async fn deadlock_victim_is_retried_through_the_applications_error_type() {
 
 /// T16: the coordinator may deliver the outcome to the other process that is attached to the database. On
 /// MariaDB that process kills the branch's connection, which must not hit the initiator's next branch.
-#[tokio::test(flavor = "multi_thread")]
-async fn t16_initiator_reads_its_writes_when_another_process_shares_the_database() {
+#[tokio::test(flavor = "multi_thread")] // Covers T16.
+async fn initiator_reads_its_writes_when_another_process_shares_the_database() {
     let mut shop = AttachedShop::new(4).await;
     // The first participant is registered with the coordinator once it has committed.
     let mut sold_count = 0;
@@ -491,8 +491,8 @@ async fn t16_initiator_reads_its_writes_when_another_process_shares_the_database
 
 /// Two transactions each hold the only connection to one database, and wait for the other's. No server can
 /// detect this deadlock.
-#[tokio::test(flavor = "multi_thread")]
-async fn t28_deadlock_on_connections_has_one_victim_which_is_retried() {
+#[tokio::test(flavor = "multi_thread")] // Covers T28.
+async fn deadlock_on_connections_has_one_victim_which_is_retried() {
     let coordinator = Coordinator::start().await.unwrap();
     let participant = coordinator.participant().await.unwrap();
     let mut databases = Vec::new();

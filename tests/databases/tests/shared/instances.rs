@@ -128,8 +128,8 @@ pub(crate) async fn call(
 }
 
 /// B23: only the instance that holds a shared branch can roll it back.
-#[tokio::test(flavor = "multi_thread")]
-async fn b23_aborted_shared_branch_of_the_second_instance_releases_its_rows() {
+#[tokio::test(flavor = "multi_thread")] // Covers B23.
+async fn aborted_shared_branch_of_the_second_instance_releases_its_rows() {
     let mut shop = TwoInstances::start(&super::SERVER, "aborted_shared").await;
     let txn = shop.sell_remotely(BranchKind::Shared).await;
     txn.abort("the order was cancelled").await.unwrap();
@@ -139,8 +139,8 @@ async fn b23_aborted_shared_branch_of_the_second_instance_releases_its_rows() {
 }
 
 /// B23: the hint names an instance that no longer has a session.
-#[tokio::test(flavor = "multi_thread")]
-async fn b23_other_instance_commits_the_branch_of_a_stopped_one() {
+#[tokio::test(flavor = "multi_thread")] // Covers B23.
+async fn other_instance_commits_the_branch_of_a_stopped_one() {
     let mut shop = TwoInstances::start(&super::SERVER, "stopped_voter").await;
     let txn = shop.sell_remotely(BranchKind::Dedicated).await;
     shop.instances[1].0.shutdown().await;
@@ -200,8 +200,8 @@ async fn order_that_is_repeated_after_a_crash_is_placed_once() {
     assert_eq!(shop.final_stock().await, 99);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t15_database_rejects_the_write_of_a_read_only_route() {
+#[tokio::test(flavor = "multi_thread")] // Covers T15.
+async fn database_rejects_the_write_of_a_read_only_route() {
     let mut shop = TwoInstances::start(&super::SERVER, "read_only_route").await;
     let (server, database) = &shop.instances[1];
     let txn = begin(&shop.initiator);

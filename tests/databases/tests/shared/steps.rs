@@ -94,8 +94,8 @@ async fn steps_work_at_every_isolation_level() {
 }
 
 /// The steps are confirmed in the application's branch, after whatever that has done.
-#[tokio::test]
-async fn t18_steps_survive_the_savepoints_and_settings_of_the_applications_branch() {
+#[tokio::test] // Covers T18.
+async fn steps_survive_the_savepoints_and_settings_of_the_applications_branch() {
     let shop = Shop::new(&SERVER, "hosted").await;
     let instance = shop.instance().await;
     let txn = begin(&instance.participant);
@@ -164,8 +164,8 @@ async fn steps_are_confirmed_and_cancelled_while_branches_occupy_all_connections
 }
 
 /// B22: the canceller selects a step while it is in doubt, and reaches it only after a later step and the abort.
-#[tokio::test]
-async fn b22_outdated_plan_cancels_no_step_before_a_later_one() {
+#[tokio::test] // Covers B22.
+async fn outdated_plan_cancels_no_step_before_a_later_one() {
     let shop = Shop::new(&SERVER, "outdated").await;
     let (store, context) = (Store::open(&shop.url).await.unwrap(), crate::branch(STEP_TIMEOUT));
     let intents = [1, 2].map(|number| Intent {
@@ -188,8 +188,8 @@ async fn b22_outdated_plan_cancels_no_step_before_a_later_one() {
 }
 
 /// B22: each instance knows only of its own steps that they were rolled back.
-#[tokio::test]
-async fn b22_steps_of_two_instances_are_cancelled_in_reverse_order() {
+#[tokio::test] // Covers B22.
+async fn steps_of_two_instances_are_cancelled_in_reverse_order() {
     let shop = Shop::new(&SERVER, "order").await;
     let (first, second) = (shop.instance().await, shop.instance().await);
     let txn = begin(&first.participant);
@@ -209,8 +209,8 @@ async fn b22_steps_of_two_instances_are_cancelled_in_reverse_order() {
 
 /// The second instance's clock is wrong, so it cancels every intent that it can lock. It does so before the first
 /// transaction's branch is prepared, and races with the branches of the others.
-#[tokio::test]
-async fn t18_b21_step_is_confirmed_if_and_only_if_its_branch_wins_against_the_cancellation() {
+#[tokio::test] // Covers T18, B21.
+async fn step_is_confirmed_if_and_only_if_its_branch_wins_against_the_cancellation() {
     let shop = Shop::new(&SERVER, "race").await;
     let (instance, ahead) = (shop.instance().await, shop.instance().await);
     ahead.pass_deadlines();
@@ -243,8 +243,8 @@ async fn t18_b21_step_is_confirmed_if_and_only_if_its_branch_wins_against_the_ca
 
 /// The steps `a` and `b` are in doubt, and past their deadline for the second instance. The cancels of `c` and `d` prove
 /// that it has tried to cancel them, before and after the restart.
-#[tokio::test]
-async fn t18_step_in_doubt_outlasts_its_deadline_and_a_server_restart_and_delays_no_other() {
+#[tokio::test] // Covers T18.
+async fn step_in_doubt_outlasts_its_deadline_and_a_server_restart_and_delays_no_other() {
     let server = start_server();
     let shop = Shop::new(&server, "in_doubt").await;
     let (instance, ahead) = (shop.instance().await, shop.instance().await);
@@ -277,8 +277,8 @@ async fn t18_step_in_doubt_outlasts_its_deadline_and_a_server_restart_and_delays
     );
 }
 
-#[tokio::test]
-async fn b22_try_of_a_killed_process_is_cancelled_at_the_deadline_by_another() {
+#[tokio::test] // Covers B22.
+async fn try_of_a_killed_process_is_cancelled_at_the_deadline_by_another() {
     let shop = Shop::new(&SERVER, "killed").await;
     let survivor = shop.instance().await;
     let child = ChildInstance::start(&shop.coordinator, &shop.url).await;
@@ -296,8 +296,8 @@ async fn b22_try_of_a_killed_process_is_cancelled_at_the_deadline_by_another() {
 }
 
 /// A clone of the whole server looks like its original, so one database stands for both.
-#[tokio::test]
-async fn t33_clone_with_other_coordinator_addresses_cancels_no_step() {
+#[tokio::test] // Covers T33.
+async fn clone_with_other_coordinator_addresses_cancels_no_step() {
     let shop = Shop::new(&SERVER, "cloned").await;
     let child = ChildInstance::start(&shop.coordinator, &shop.url).await;
     child
@@ -316,8 +316,8 @@ async fn t33_clone_with_other_coordinator_addresses_cancels_no_step() {
 }
 
 /// T13: the coordinator reports the same for a commit that was delivered, an abort, and a transaction that it never saw.
-#[tokio::test]
-async fn t13_service_that_is_down_until_outcomes_are_forgotten_finishes_its_steps() {
+#[tokio::test] // Covers T13.
+async fn service_that_is_down_until_outcomes_are_forgotten_finishes_its_steps() {
     let shop = Shop::new(&SERVER, "forgotten").await;
     let mut child = ChildInstance::start(&shop.coordinator, &shop.url).await;
     let initiator = shop.coordinator.participant().await;

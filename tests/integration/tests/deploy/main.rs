@@ -132,8 +132,8 @@ async fn sidecar_logs_in_with_a_rotated_secret_without_a_restart() {
     assert!(!agent.has_exited());
 }
 
-#[tokio::test]
-async fn j1_pods_change_their_addresses_under_load_and_nothing_aborts() {
+#[tokio::test] // Covers J1.
+async fn pods_change_their_addresses_under_load_and_nothing_aborts() {
     let mut pods = Deployment::of(manifests::kubernetes).await;
     pods.start_and_publish_all().await;
     let leader = pods.wait_until_healthy(&pods.endpoints()).await;

@@ -94,8 +94,8 @@ fn stored_counts(config: &ClientConfig, topic: &str) -> BTreeMap<String, usize> 
 
 /// Two relays send the same keys to a topic that is created meanwhile. Small batches are rejected for one message in them,
 /// and large ones for their own size.
-#[tokio::test(flavor = "multi_thread")]
-async fn h10_rejected_batch_lets_no_later_message_through_and_fails_no_other_key() {
+#[tokio::test(flavor = "multi_thread")] // Covers H10.
+async fn rejected_batch_lets_no_later_message_through_and_fails_no_other_key() {
     for round in 0..8 {
         let (topic, mut config) = (format!("order-{round}"), config(&BROKER.address()));
         config.set("batch.num.messages", if round % 4 == 0 { "10000" } else { "10" });
@@ -121,8 +121,8 @@ async fn h10_rejected_batch_lets_no_later_message_through_and_fails_no_other_key
 }
 
 /// The second outage outlasts the sink's timeout.
-#[tokio::test(flavor = "multi_thread")]
-async fn h10_killed_broker_lets_no_later_message_through() {
+#[tokio::test(flavor = "multi_thread")] // Covers H10.
+async fn killed_broker_lets_no_later_message_through() {
     let mut broker = KafkaBroker::start();
     let mut config = config(&broker.address());
     config

@@ -26,8 +26,8 @@ async fn await_delivery(admin: &Admin) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t36_messages_for_a_compacted_topic_wait_until_the_risk_is_accepted() {
+#[tokio::test(flavor = "multi_thread")] // Covers T36.
+async fn messages_for_a_compacted_topic_wait_until_the_risk_is_accepted() {
     let fixture = Fixture::without_topic("compacted").await;
     create_topic("compacted", 1, &[("cleanup.policy", "compact,delete")]).await;
     fixture
@@ -44,8 +44,8 @@ async fn t36_messages_for_a_compacted_topic_wait_until_the_risk_is_accepted() {
     assert_eq!(log_count(&["WARN", "topic=\"compacted\"", "only one broker"]), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t36_topic_that_is_compacted_after_its_first_use_stops_no_new_process() {
+#[tokio::test(flavor = "multi_thread")] // Covers T36.
+async fn topic_that_is_compacted_after_its_first_use_stops_no_new_process() {
     let fixture = Fixture::start("altered").await;
     let admin = Admin::outbox(&fixture.store);
     let consumer = || Consumer::new("kafka", fixture.sink()).topic("altered");
@@ -67,8 +67,8 @@ async fn t36_topic_that_is_compacted_after_its_first_use_stops_no_new_process() 
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t36_messages_for_a_single_copy_among_several_brokers_wait_until_it_is_replicated() {
+#[tokio::test(flavor = "multi_thread")] // Covers T36.
+async fn messages_for_a_single_copy_among_several_brokers_wait_until_it_is_replicated() {
     let first = block_in_place(KafkaBroker::start);
     let _second = block_in_place(|| first.add_broker());
     let run_tool = |arguments: &str| {
@@ -91,8 +91,8 @@ async fn t36_messages_for_a_single_copy_among_several_brokers_wait_until_it_is_r
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t36_messages_for_a_topic_with_hidden_settings_wait_until_they_can_be_read() {
+#[tokio::test(flavor = "multi_thread")] // Covers T36.
+async fn messages_for_a_topic_with_hidden_settings_wait_until_they_can_be_read() {
     let mut fixture = Fixture::start("hidden").await;
     fixture
         .config

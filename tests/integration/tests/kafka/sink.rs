@@ -227,8 +227,8 @@ async fn tls_with_scram_works_and_a_wrong_password_is_named() {
 }
 
 /// The sink begins with a wrong password, and the source with a wrong CA, because it would not open with the former.
-#[tokio::test(flavor = "multi_thread")]
-async fn d15_clients_are_replaced_when_their_credentials_change() {
+#[tokio::test(flavor = "multi_thread")] // Covers D15.
+async fn clients_are_replaced_when_their_credentials_change() {
     let mut fixture = Fixture::start("rotated").await;
     let (password, ca) = (
         tempfile::NamedTempFile::new().unwrap(),

@@ -97,8 +97,8 @@ async fn poison_message_is_parked_with_its_key_before_its_offset_is_committed() 
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn t13_rewound_group_applies_nothing_twice_even_after_pruning() {
+#[tokio::test(flavor = "multi_thread")] // Covers T13.
+async fn rewound_group_applies_nothing_twice_even_after_pruning() {
     let fixture = Fixture::start("rewind").await;
     let messages = ["a1", "a2"].map(|body| Message::new("rewind", body).key("a"));
     let ids = fixture.relay(fixture.sink(), messages).await;
@@ -149,8 +149,8 @@ async fn t13_rewound_group_applies_nothing_twice_even_after_pruning() {
 }
 
 /// By default, dropping rdkafka's consumer commits all the messages that it has fetched.
-#[tokio::test(flavor = "multi_thread")]
-async fn h19_dropped_source_commits_no_unprocessed_message() {
+#[tokio::test(flavor = "multi_thread")] // Covers H19.
+async fn dropped_source_commits_no_unprocessed_message() {
     let fixture = Fixture::start("dropped").await;
     let bodies: Vec<_> = (0..5000).map(|number| number.to_string()).collect();
     fixture

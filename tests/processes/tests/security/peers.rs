@@ -93,8 +93,8 @@ async fn only_a_certificate_for_its_host_and_role_admits_a_replica() {
 }
 
 /// L6: replica 5 has a valid certificate and role, and claims the ids of members that its victim's `peers` omits.
-#[tokio::test]
-async fn l6_recorded_address_keeps_another_replica_from_claiming_an_id() {
+#[tokio::test] // Covers L6.
+async fn recorded_address_keeps_another_replica_from_claiming_an_id() {
     let directory = LogDirectory::create();
     let root = directory.path();
     Certificates::create(root).issue_replicas(&[1, 2, 3, 4, 5]);

@@ -14,21 +14,21 @@ use program::{Program, ROW_COUNT};
 use reference::Reference;
 use services::{DATABASES, Keys, Services};
 
-#[tokio::test]
+#[tokio::test] // Covers T26.
 #[ignore = "needs PostgreSQL"]
-async fn t26_call_graphs_match_local_transactions_on_postgres() {
+async fn call_graphs_match_local_transactions_on_postgres() {
     check(Engine::Postgres, 300).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T26.
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn t26_call_graphs_match_local_transactions_on_mysql() {
+async fn call_graphs_match_local_transactions_on_mysql() {
     check(mysql(), 150).await;
 }
 
-#[tokio::test]
+#[tokio::test] // Covers T26.
 #[ignore = "long"]
-async fn t26_many_call_graphs_match_local_transactions() {
+async fn many_call_graphs_match_local_transactions() {
     check(Engine::Postgres, 6000).await;
 }
 

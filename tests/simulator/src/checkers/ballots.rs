@@ -181,8 +181,8 @@ mod tests {
     }
 
     /// L1: this check detects `BallotReusedAfterRestart`, unless another one fails first.
-    #[test]
-    fn l1_foreign_ballot_is_detected() {
+    #[test] // Covers L1.
+    fn foreign_ballot_is_detected() {
         let mut checker = BallotChecker::default();
         assert!(propose(&mut checker, &host(1), ballot(2), "ballot of another replica").is_err());
         assert_eq!(propose(&mut checker, &host(1), ballot(1), "one"), Ok(()));

@@ -193,8 +193,8 @@ mod tests {
     }
 
     /// T9: this check detects the mutation `WatermarkAheadOfLag`.
-    #[test]
-    fn t9_early_watermark_is_detected() {
+    #[test] // Covers T9.
+    fn early_watermark_is_detected() {
         let mut checker = ClockChecker::default();
         assert!(check_with_lag(&mut checker, 0, 60_000).is_err());
         assert_eq!(
@@ -204,8 +204,8 @@ mod tests {
     }
 
     /// T14: this check detects the mutation `TimestampFromOneClock`.
-    #[test]
-    fn t14_log_time_ahead_of_true_time_is_detected() {
+    #[test] // Covers T14.
+    fn log_time_ahead_of_true_time_is_detected() {
         let mut checker = ClockChecker::default();
         assert_eq!(check(&mut checker, TOLERANCE_MS), Ok(()));
         assert!(check(&mut checker, TOLERANCE_MS + 1).is_err());
@@ -240,8 +240,8 @@ mod tests {
 
     /// T9: this check detects the mutation `WatermarkJumpsAfterOutage`. Time without a leader does not count until one has
     /// served for a minute.
-    #[test]
-    fn t9_watermark_that_counts_an_outage_is_detected() {
+    #[test] // Covers T9.
+    fn watermark_that_counts_an_outage_is_detected() {
         const BEGAN: Micros = 3_600_000_000;
         const BACK: Micros = BEGAN + 1_800_000_000;
         let ballot = |round| Ballot {

@@ -302,8 +302,8 @@ mod tests {
 
     /// L5: when it repeats a promise, a replica may know a longer decided prefix than it has written since
     /// the first one.
-    #[test]
-    fn l5_promise_may_omit_decided_slots() {
+    #[test] // Covers L5.
+    fn promise_may_omit_decided_slots() {
         let (ballots, value) = ([ballot(1), ballot(2)], Bytes::from_static(b"v"));
         let mut store = DiskModel::new(Incarnation([1; 16]));
         store.begin(WriteBatch {

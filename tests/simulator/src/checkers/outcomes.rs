@@ -662,8 +662,8 @@ mod tests {
 
     /// T9: the checker used to accept "expired" for anything below the watermark, although a commit with an
     /// unacknowledged branch is kept forever.
-    #[test]
-    fn t9_record_retained_below_watermark_has_not_expired() {
+    #[test] // Covers T9.
+    fn record_retained_below_watermark_has_not_expired() {
         let (reference, unfinished, over) = unfinished_and_over();
         let mut checker = OutcomeChecker::default();
         let mut check = |gtid| checker.check_status(0, gtid, 0, &TransactionStatus::Expired, &reference);
@@ -672,8 +672,8 @@ mod tests {
     }
 
     /// T9: a second outcome used to cause a panic whose message named no checker.
-    #[test]
-    fn t9_a_second_outcome_is_a_violation() {
+    #[test] // Covers T9.
+    fn a_second_outcome_is_a_violation() {
         let (reference, unfinished, _) = unfinished_and_over();
         let record = reference
             .outcomes()
@@ -690,8 +690,8 @@ mod tests {
         assert!(checker.on_decided(unfinished, record).is_err());
     }
 
-    #[test]
-    fn t10_undecided_after_reported_outcome_is_detected() {
+    #[test] // Covers T10.
+    fn undecided_after_reported_outcome_is_detected() {
         let (reference, unfinished, _) = unfinished_and_over();
         let mut checker = OutcomeChecker::default();
         checker.reported_at.insert(unfinished, 5);

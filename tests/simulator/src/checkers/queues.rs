@@ -169,8 +169,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a20_each_queue_limit_is_checked() {
+    #[test] // Covers A20.
+    fn each_queue_limit_is_checked() {
         let Limits {
             max_queued_commands,
             max_queue_bytes,
@@ -209,8 +209,8 @@ mod tests {
     }
 
     /// The entries recovered in phase 1 may exceed the pipeline depth, but no new ones are added to them.
-    #[test]
-    fn a20_leader_adds_nothing_to_recovered_entries_beyond_pipeline_depth() {
+    #[test] // Covers A20.
+    fn leader_adds_nothing_to_recovered_entries_beyond_pipeline_depth() {
         let mut checker = QueueChecker {
             proposed_up_to: Slot(16),
             ..QueueChecker::default()
@@ -221,8 +221,8 @@ mod tests {
     }
 
     /// Phase 1 recovers nothing that was never proposed: at most six slots, plus the barrier.
-    #[test]
-    fn a20_more_recovered_entries_than_proposed_is_detected() {
+    #[test] // Covers A20.
+    fn more_recovered_entries_than_proposed_is_detected() {
         let mut checker = QueueChecker {
             proposed_up_to: Slot(16),
             ..QueueChecker::default()
@@ -230,14 +230,14 @@ mod tests {
         assert!(!check(&mut checker, in_flight(8)));
     }
 
-    #[test]
-    fn a20_non_leader_has_nothing_in_flight() {
+    #[test] // Covers A20.
+    fn non_leader_has_nothing_in_flight() {
         let mut checker = QueueChecker::default();
         assert!(checker.check(ID, None, in_flight(1), &limits()).is_err());
     }
 
-    #[test]
-    fn a20_session_queue_limits_are_checked() {
+    #[test] // Covers A20.
+    fn session_queue_limits_are_checked() {
         let most = session::SessionQueueSizes {
             request_count: 3,
             branch_count: 5,
@@ -264,8 +264,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a20_message_storm_is_detected() {
+    #[test] // Covers A20.
+    fn message_storm_is_detected() {
         let mut checker = QueueChecker::default();
         checker.on_input_queued(MAX_QUEUED_INPUTS);
         assert!(check(&mut checker, in_flight(1)));

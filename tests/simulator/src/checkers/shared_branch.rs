@@ -162,8 +162,8 @@ mod tests {
     }
 
     /// T5: this check detects the mutation `MismatchReportedCommitted` in the rule for shared branches too.
-    #[test]
-    fn b5_record_that_differs_from_request_is_a_mismatch() {
+    #[test] // Covers B5.
+    fn record_that_differs_from_request_is_a_mismatch() {
         let decision_for = |record: &OutcomeRecord| {
             decision_of(record, &commit(&[1], 0), &[shared_branch(2), shared_branch(3)])
         };
@@ -184,8 +184,8 @@ mod tests {
 
     /// A branch that voted to commit but is omitted from the record would receive `Aborted`, causing a
     /// partial commit.
-    #[test]
-    fn b5_omitted_prepared_branch_is_detected() {
+    #[test] // Covers B5.
+    fn omitted_prepared_branch_is_detected() {
         let left_out = voted(2, Vote::Commit).check_committed(gtid(), &record(&[1], 1), &[shared_branch(2)]);
         assert!(left_out.expect_err("found").0.contains("omits"));
         let named = voted(2, Vote::Commit).check_committed(gtid(), &record(&[1, 2], 0), &[shared_branch(2)]);
@@ -193,8 +193,8 @@ mod tests {
     }
 
     /// C1: a branch must not be committed unless it voted to commit.
-    #[test]
-    fn c1_named_branch_without_commit_vote_is_detected() {
+    #[test] // Covers C1.
+    fn named_branch_without_commit_vote_is_detected() {
         let abort = Vote::Abort {
             cause: "no".to_string(),
         };

@@ -18,8 +18,8 @@ use synod_simulator::script::{
 };
 
 /// T6: an abort that names branches is delivered to them immediately, without waiting for the deadline.
-#[test]
-fn t6_abort_is_delivered_to_named_branches() -> CheckKind {
+#[test] // Covers T6.
+fn abort_is_delivered_to_named_branches() -> CheckKind {
     let (mut world, mut client) = fixture(3);
     let gtid = gtid(&world, 1, 0);
     let branches = two_branches(&mut world, gtid);
@@ -50,8 +50,8 @@ fn t6_abort_is_delivered_to_named_branches() -> CheckKind {
 
 /// T8, B10, J7: a heuristic hazard is not an acknowledgement. The branch stays unfinished until its database
 /// acknowledges or a named operator settles it.
-#[test]
-fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> CheckKind {
+#[test] // Covers J7.
+fn an_operator_settles_a_branch_that_never_acknowledges() -> CheckKind {
     let (mut world, mut client) = fixture(9);
     let silent = attach_silent(&mut world, &mut client);
     let gtid = gtid(&world, 1, 0);
@@ -164,8 +164,8 @@ fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> CheckKind {
 
 /// T16, Gray and Lamport: the new leader resumes every unfinished delivery, and a waiting session is
 /// redirected to it.
-#[test]
-fn t16_delivery_wait_resumes_at_next_leader() -> CheckKind {
+#[test] // Covers T16.
+fn delivery_wait_resumes_at_next_leader() -> CheckKind {
     let (mut world, mut client) = fixture(10);
     let silent = attach_silent(&mut world, &mut client);
     let gtid = gtid(&world, 1, 0);

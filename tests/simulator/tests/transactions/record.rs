@@ -16,8 +16,8 @@ use synod_simulator::script::{ELECTION_US, TestSession, abort, cluster_id, commi
 
 /// T5, B4, B5: the record names every branch. A commit request with the same set is a retry; one with a
 /// different set is a mismatch.
-#[test]
-fn b4_t5_commit_with_different_branches_is_a_mismatch() -> CheckKind {
+#[test] // Covers B4, T5.
+fn commit_with_different_branches_is_a_mismatch() -> CheckKind {
     let (mut world, mut client) = fixture(1);
     let gtid = gtid(&world, 1, 0);
     let branches = two_branches(&mut world, gtid);
@@ -56,8 +56,8 @@ fn b4_t5_commit_with_different_branches_is_a_mismatch() -> CheckKind {
 
 /// B7, B8: the earliest logged proposal wins, and every caller receives its cause, also after a
 /// leader change.
-#[test]
-fn b8_retried_proposal_gets_same_outcome_from_next_leader() -> CheckKind {
+#[test] // Covers B8.
+fn retried_proposal_gets_same_outcome_from_next_leader() -> CheckKind {
     let (mut world, mut client) = fixture(2);
     let gtid = gtid(&world, 1, 0);
     let branches = two_branches(&mut world, gtid);
@@ -79,8 +79,8 @@ fn b8_retried_proposal_gets_same_outcome_from_next_leader() -> CheckKind {
 
 /// T6, B9, B14: before its deadline an unknown transaction is undecided. After it, inquiries propose a single
 /// abort, however many there are, and a late commit request finds that abort.
-#[test]
-fn b14_t6_an_inquiry_past_the_deadline_aborts_through_the_log() -> CheckKind {
+#[test] // Covers B14, T6.
+fn an_inquiry_past_the_deadline_aborts_through_the_log() -> CheckKind {
     let (mut world, mut client) = fixture(4);
     let gtid = gtid(&world, 1, 0);
     let branch = named(1, ResourceId([9; 16]));
@@ -141,8 +141,8 @@ fn b14_t6_an_inquiry_past_the_deadline_aborts_through_the_log() -> CheckKind {
 }
 
 /// A5, T10: a follower reports outcomes that it has applied, and redirects every other query to the leader.
-#[test]
-fn a5_follower_reports_only_applied_outcomes() -> CheckKind {
+#[test] // Covers A5.
+fn follower_reports_only_applied_outcomes() -> CheckKind {
     let (mut world, mut client) = fixture(8);
     let known = gtid(&world, 1, 0);
     let unknown = gtid(&world, 2, 0);

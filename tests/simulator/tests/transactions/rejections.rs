@@ -111,8 +111,8 @@ fn invalid_requests_are_rejected_and_not_logged() {
 
 /// T14: the outcome table is bounded. When it is full, known transactions are still served, new ones are
 /// rejected, and nothing is lost.
-#[test]
-fn t14_full_outcome_table_rejects_new_gtids_as_overloaded() -> CheckKind {
+#[test] // Covers T14.
+fn full_outcome_table_rejects_new_gtids_as_overloaded() -> CheckKind {
     let adapt = |config: &mut synod_coordinator_core::replica::Config| config.limits.max_outcomes = 3;
     let (mut world, _) = started_with(WorldSetup::scripted(6, 3), 1, adapt)?;
     let mut client = TestSession::at_leader(&mut world);

@@ -11,8 +11,8 @@ use synod_simulator::script::{branch, commit, gtid, named, prepare};
 
 /// T9, B10, B11: the watermark discards finished outcomes, which then return `Expired`, but never an
 /// unfinished commit.
-#[test]
-fn t9_watermark_discards_only_finished_outcomes() -> CheckKind {
+#[test] // Covers T9.
+fn watermark_discards_only_finished_outcomes() -> CheckKind {
     let (mut world, mut client) = fixture(11);
     let silent = attach_silent(&mut world, &mut client);
     let (finished, open) = (gtid(&world, 1, 0), gtid(&world, 2, 0));
@@ -72,8 +72,8 @@ fn t9_watermark_discards_only_finished_outcomes() -> CheckKind {
 }
 
 /// T14, A3, B21: one skewed clock moves neither log time nor the watermark, whichever replica has it.
-#[test]
-fn b21_t14_one_skewed_clock_does_not_move_watermark() -> CheckKind {
+#[test] // Covers B21, T14.
+fn one_skewed_clock_does_not_move_watermark() -> CheckKind {
     let century_ms = 100 * 365 * 86_400_000;
     for offset_ms in [century_ms, -3_600_000] {
         for is_leader_skewed in [true, false] {
@@ -107,8 +107,8 @@ fn b21_t14_one_skewed_clock_does_not_move_watermark() -> CheckKind {
 
 /// A leader whose clock is an hour behind still aborts transactions past their deadline, using the median of
 /// the replicas' clocks. An abort is safe at any time, and prepared branches hold locks.
-#[test]
-fn t14_a_slow_clock_at_the_leader_keeps_no_branch_in_doubt() -> CheckKind {
+#[test] // Covers T14.
+fn a_slow_clock_at_the_leader_keeps_no_branch_in_doubt() -> CheckKind {
     let (mut world, mut client) = fixture(13);
     let leader = world.serving().expect("a leader");
     world.on_fault(Fault::WallClock(leader, -3_600_000))?;

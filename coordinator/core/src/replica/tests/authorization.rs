@@ -204,8 +204,8 @@ fn list() -> SessionRequest {
 
 // ---- roles ----
 
-#[test]
-fn t19_request_outside_the_role_is_denied() {
+#[test] // Covers T19.
+fn request_outside_the_role_is_denied() {
     let mut bench = owned();
     assert_eq!(
         bench.denies(STOCK, Action::ListTransactions, list()).as_deref(),
@@ -238,8 +238,8 @@ fn t19_request_outside_the_role_is_denied() {
     }
 }
 
-#[test]
-fn t19_encoded_command_is_checked_after_decoding() {
+#[test] // Covers T19.
+fn encoded_command_is_checked_after_decoding() {
     let mut bench = owned();
     for (kind, action) in [
         (AbortKind::Operator, Action::Resolve),
@@ -264,8 +264,8 @@ fn t19_encoded_command_is_checked_after_decoding() {
 }
 
 /// A follower serves recorded outcomes and starts leader transfers, so it checks requests too.
-#[test]
-fn t19_follower_checks_what_it_serves() {
+#[test] // Covers T19.
+fn follower_checks_what_it_serves() {
     let claimed = Command::Attach(vec![DATABASE.into()], Some(identity(ORDERS.2)));
     let (recovered, values) = disk(log(&[claimed, Command::Decide(commit(&[1]))]), 4);
     let mut bench = ReplicaFixture::admitted(3, recovered, values);
@@ -280,8 +280,8 @@ fn t19_follower_checks_what_it_serves() {
     );
 }
 
-#[test]
-fn t19_parked_request_keeps_its_principal() {
+#[test] // Covers T19.
+fn parked_request_keeps_its_principal() {
     let mut bench = ReplicaFixture::fresh(3);
     let (ballot, leading) = bench.lead();
     bench.sync(&leading);
@@ -298,8 +298,8 @@ fn t19_parked_request_keeps_its_principal() {
 // ---- databases ----
 
 /// Retells a bug: a session that had attached only another database turned a branch from pending to acknowledged.
-#[test]
-fn t20_only_the_owner_acts_for_a_database() {
+#[test] // Covers T20.
+fn only_the_owner_acts_for_a_database() {
     let mut bench = owned();
     assert_eq!(
         bench.permits(ORDERS, propose_as(2, &commit(&[1]))),
@@ -339,8 +339,8 @@ fn t20_only_the_owner_acts_for_a_database() {
     assert_eq!(bench.delivery_of_first_branch(), CompletionStatus::Acknowledged);
 }
 
-#[test]
-fn t20_first_attach_in_the_log_wins() {
+#[test] // Covers T20.
+fn first_attach_in_the_log_wins() {
     let mut bench = unowned();
     let with_name = |name| {
         attach(
@@ -374,8 +374,8 @@ fn t20_first_attach_in_the_log_wins() {
     assert_eq!(restored.databases().owner(DATABASE), status.owner.as_ref());
 }
 
-#[test]
-fn t20_recovery_and_operators_claim_nothing() {
+#[test] // Covers T20.
+fn recovery_and_operators_claim_nothing() {
     let mut bench = unowned();
     bench.denies(STOCK, Action::Inquire, inquire(branch(1), WALL));
     bench.permits(STOCK, attach_instance(&[DATABASE], true));
@@ -400,8 +400,8 @@ fn t20_recovery_and_operators_claim_nothing() {
     );
 }
 
-#[test]
-fn t20_previous_owner_is_detached_immediately() {
+#[test] // Covers T20.
+fn previous_owner_is_detached_immediately() {
     let mut bench = unowned();
     bench.permits(ORDERS, attach_instance(&[DATABASE], false));
     let done = sent_to(OPERATOR.0, decided(7, Decision::Done).response);
@@ -438,8 +438,8 @@ fn t20_previous_owner_is_detached_immediately() {
 }
 
 /// An instance id travels with votes, so other services know it.
-#[test]
-fn t20_foreign_instance_id_diverts_no_prepare_request() {
+#[test] // Covers T20.
+fn foreign_instance_id_diverts_no_prepare_request() {
     let mut bench = unowned();
     bench.permits(ORDERS, attach_instance(&[DATABASE], false));
     bench.permits(STOCK, attach_instance(&[OTHER_DATABASE], false));
@@ -454,8 +454,8 @@ fn t20_foreign_instance_id_diverts_no_prepare_request() {
 
 // ---- leases ----
 
-#[test]
-fn t21_lease_and_its_tokens_belong_to_the_requester() {
+#[test] // Covers T21.
+fn lease_and_its_tokens_belong_to_the_requester() {
     let mut bench = owned();
     bench.permits(ORDERS, grant());
     bench.permits(ORDERS, lock_command(claim(1)));
@@ -490,8 +490,8 @@ fn t21_lease_and_its_tokens_belong_to_the_requester() {
     bench.permits(STOCK, grant());
 }
 
-#[test]
-fn t21_lease_is_protected_while_its_commands_are_in_flight() {
+#[test] // Covers T21.
+fn lease_is_protected_while_its_commands_are_in_flight() {
     let mut bench = owned();
     let next_token = FencingToken(bench.replica.machine().locks().last_version().0 + 1);
     let race = bench.exchange([
@@ -513,8 +513,8 @@ fn t21_lease_is_protected_while_its_commands_are_in_flight() {
     );
 }
 
-#[test]
-fn t21_lease_granted_without_tls_has_no_owner() {
+#[test] // Covers T21.
+fn lease_granted_without_tls_has_no_owner() {
     let mut bench = owned();
     bench.request_and_sync(SessionId(20), grant());
     bench.denies(STOCK, Action::UseLease, lock_command(claim(1)));
@@ -522,8 +522,8 @@ fn t21_lease_granted_without_tls_has_no_owner() {
 
 // ---- authors ----
 
-#[test]
-fn t22_author_is_the_authenticated_identity() {
+#[test] // Covers T22.
+fn author_is_the_authenticated_identity() {
     for author in ["ada", ""] {
         let mut bench = owned();
         bench.permits(OPERATOR, force_release(author));
@@ -545,8 +545,8 @@ fn t22_author_is_the_authenticated_identity() {
     );
 }
 
-#[test]
-fn t22_author_is_required_without_tls() {
+#[test] // Covers T22.
+fn author_is_required_without_tls() {
     let transfer = SessionRequest::Intervene {
         request: RequestId(1),
         action: OperatorAction::ChangeMember(MemberAction::Lead, ReplicaId(1)),

@@ -37,8 +37,8 @@ fn chunk(slot: u64, offset: u64) -> CheckpointChunk {
 
 /// L8: segments are removed only below a durable checkpoint. Checkpoints are written one at a time when the
 /// log has grown enough, and the log is compacted only up to the previous one.
-#[test]
-fn l8_a_checkpoint_is_due_when_the_log_has_grown() {
+#[test] // Covers L8.
+fn a_checkpoint_is_due_when_the_log_has_grown() {
     let mut bench = ReplicaFixture::fresh(3);
     bench.replica.config.limits.min_checkpoint_bytes = 3 * 4096;
     let checkpoint_tasks = |out: StepOutput| out.checkpoint_tasks;
@@ -114,8 +114,8 @@ fn scrub_overtaken_by_compaction_starts_a_new_pass() {
 
 /// L5: a promise carries its decided prefix and first retained slot. A peer that requests compacted slots
 /// gets a snapshot.
-#[test]
-fn l5_compacted_slots_are_sent_as_a_snapshot() {
+#[test] // Covers L5.
+fn compacted_slots_are_sent_as_a_snapshot() {
     let mut bench = ReplicaFixture::fresh(3);
     bench.replica.config.limits.max_retained_bytes = 0;
     bench.receive(2, decided(1, 5));
@@ -155,8 +155,8 @@ fn l5_compacted_slots_are_sent_as_a_snapshot() {
 
 /// L8, A15: a snapshot arrives in chunks, is installed once it is completely on disk, and never moves a
 /// replica backward.
-#[test]
-fn l8_lagging_replica_installs_a_snapshot() {
+#[test] // Covers L8.
+fn lagging_replica_installs_a_snapshot() {
     let mut bench = ReplicaFixture::fresh(3);
     let [first, second] = [chunk(7, 0), chunk(7, 5)];
     let early = bench.receive(3, PeerMessage::Chunk(second.clone()));
@@ -272,8 +272,8 @@ fn snapshot_transfer_ends_when_catch_up_overtakes_it() {
 
 /// A10: a replica that lost its checkpoints knows nothing about the slots that they covered. It reports that
 /// and accepts nothing there.
-#[test]
-fn a10_lost_state_is_not_treated_as_empty() {
+#[test] // Covers A10.
+fn lost_state_is_not_treated_as_empty() {
     let recovered = RecoveredState {
         compacted_up_to: Slot(4),
         ..RecoveredState::default()

@@ -5,8 +5,8 @@ use crate::replica::WrittenCheckpoint;
 
 /// "Each proposer remembers (in stable storage) the highest-numbered proposal it has tried to issue" (PMS,
 /// 2.5). Here the start counter serves that purpose: it is synced before the first message is sent (L1).
-#[test]
-fn l1_start_counter_is_synced_before_any_message() {
+#[test] // Covers L1.
+fn start_counter_is_synced_before_any_message() {
     let (_, out) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
     let meta = DurableMeta {
         start: 1,
@@ -21,8 +21,8 @@ fn l1_start_counter_is_synced_before_any_message() {
 }
 
 /// L10: until a majority has checked its data directory, a replica sends no promise, not even a `Nack`.
-#[test]
-fn l10_unadmitted_replica_does_not_participate() {
+#[test] // Covers L10.
+fn unadmitted_replica_does_not_participate() {
     let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
     for message in [
         prepare(ballot(1, 2), 0),
@@ -42,8 +42,8 @@ fn l10_unadmitted_replica_does_not_participate() {
 }
 
 /// L10: a handshake response to a previous process does not count for this one.
-#[test]
-fn l10_response_to_a_previous_start_does_not_count() {
+#[test] // Covers L10.
+fn response_to_a_previous_start_does_not_count() {
     let (recovered, values) = disk(vec![accepted(1, ballot(1, 2), establish(1))], 1);
     let (mut bench, _) = ReplicaFixture::started(3, recovered, values);
     assert_eq!(
@@ -174,8 +174,8 @@ fn pre_vote_is_denied_while_the_leader_has_a_quorum() {
 }
 
 /// L2: a replica's own promise counts only after its sync, so a quorum of two needs it on disk.
-#[test]
-fn l2_own_promise_counts_only_after_its_sync() {
+#[test] // Covers L2.
+fn own_promise_counts_only_after_its_sync() {
     let mut bench = ReplicaFixture::fresh(3);
     let (own, campaigning) = bench.campaign();
     assert_eq!(bench.receive(2, promise(own, vec![])), StepOutput::default());
@@ -242,8 +242,8 @@ fn decided_entries_are_applied_after_the_new_entry_is_acknowledged() {
 
 /// L2: `Accept` may be sent before the leader's own sync, but its own acceptance counts only afterward. Until
 /// then, one follower is not a quorum.
-#[test]
-fn l2_own_accepted_counts_only_after_its_sync() {
+#[test] // Covers L2.
+fn own_accepted_counts_only_after_its_sync() {
     let mut bench = ReplicaFixture::fresh(3);
     let (own, leading) = bench.lead();
     assert!(
@@ -285,8 +285,8 @@ fn accepts_of_another_ballot_do_not_count() {
 
 /// L4: `decided_up_to` refers to the leader's ballot. A value accepted in an older one may have lost, so the
 /// slot is fetched.
-#[test]
-fn l4_slot_accepted_in_an_older_ballot_is_fetched() {
+#[test] // Covers L4.
+fn slot_accepted_in_an_older_ballot_is_fetched() {
     let (recovered, values) = disk(vec![accepted(1, ballot(1, 2), establish(1))], 0);
     let mut bench = ReplicaFixture::admitted(3, recovered, values);
     let out = bench.receive(3, heartbeat(ballot(2, 3), 1, 4));
@@ -410,8 +410,8 @@ fn corrupt_record_is_repaired_from_a_decided_value() {
 
 /// L3, L10: a replica reports what it accepted once that is synced. If its own record is unreadable, it does
 /// not respond, so that two such replicas do not query each other forever.
-#[test]
-fn l3_lost_record_is_not_reported_as_empty() {
+#[test] // Covers L3.
+fn lost_record_is_not_reported_as_empty() {
     let (mut bench, _) = with_corrupt_slot();
     let repair = |slot| PeerMessage::Repair { slot: Slot(slot) };
     assert_eq!(bench.receive(2, repair(1)), StepOutput::default());
@@ -469,8 +469,8 @@ fn fetch_waits_until_evicted_slots_are_synced() {
 
 /// A8: a decided entry from a newer binary stops the state machine and is reported. The replica keeps
 /// accepting, but never leads.
-#[test]
-fn a8_replica_that_cannot_apply_reports_it_and_does_not_campaign() {
+#[test] // Covers A8.
+fn replica_that_cannot_apply_reports_it_and_does_not_campaign() {
     let foreign = Bytes::from_static(&[200, 1, 2]);
     let (recovered, values) = disk(vec![accepted(1, ballot(1, 2), foreign)], 1);
     let (mut bench, out) = ReplicaFixture::started(3, recovered, values);
@@ -494,8 +494,8 @@ fn a8_replica_that_cannot_apply_reports_it_and_does_not_campaign() {
 
 /// A8: a value from a newer binary was accepted but not decided. This replica is elected, re-proposes it, and
 /// cannot apply it. It steps down before serving any request, reports why, and never campaigns again.
-#[test]
-fn a8_leader_that_cannot_apply_steps_down_without_serving() {
+#[test] // Covers A8.
+fn leader_that_cannot_apply_steps_down_without_serving() {
     let foreign = Bytes::from_static(&[200, 1, 2]);
     let (recovered, values) = disk(vec![accepted(1, ballot(1, 1), foreign)], 0);
     let mut bench = ReplicaFixture::admitted(1, recovered, values);

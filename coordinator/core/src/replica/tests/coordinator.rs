@@ -4,8 +4,8 @@ use super::*;
 use synod_proto::session::{InDoubtState, InDoubtTransaction, InquiringBranch};
 
 /// B1, T6: no outcome is revealed before a quorum has synced it. A single replica is its own quorum.
-#[test]
-fn b1_outcome_is_sent_after_its_sync_with_deliveries_first() {
+#[test] // Covers B1.
+fn outcome_is_sent_after_its_sync_with_deliveries_first() {
     let mut bench = serving();
     let out = bench.send_request(propose_as(1, &commit(&[1, 2])));
     assert_eq!(out.responses, vec![]);
@@ -50,8 +50,8 @@ fn first_proposal_wins() {
 }
 
 /// With two concurrent proposals, log order decides, not arrival order.
-#[test]
-fn t31_outcome_has_no_text_of_a_service() {
+#[test] // Covers T31.
+fn outcome_has_no_text_of_a_service() {
     let cause = AbortCause::new(AbortKind::Requested, "no account for ada@example.com");
     let branches = vec![];
     let mut bench = serving();
@@ -80,8 +80,8 @@ fn two_proposals_in_one_entry_get_one_outcome() {
 /// the inquiry proposes an abort and gets its response once that is logged. This is presumed nothing, in
 /// contrast to presumed abort in Mohan, Lindsay and Obermarck, *Transaction Management in the R\* Distributed
 /// Database Management System* (1986).
-#[test]
-fn t6_inquiry_never_presumes_abort() {
+#[test] // Covers T6.
+fn inquiry_never_presumes_abort() {
     let mut bench = serving();
     let inquire = inquire(branch(1), WALL.plus(5_000));
     let out = bench.send_request(inquire.clone());
@@ -104,8 +104,8 @@ fn t6_inquiry_never_presumes_abort() {
 }
 
 /// T5: outcomes are per branch. An execution that is not in the record gets `Aborted`.
-#[test]
-fn t5_only_a_recorded_branch_is_committed() {
+#[test] // Covers T5.
+fn only_a_recorded_branch_is_committed() {
     let mut bench = serving();
     bench.decide(1, &commit(&[1]));
     let send = |bench: &mut ReplicaFixture, branch| bench.send_request(inquire(branch, WALL)).responses;
@@ -126,8 +126,8 @@ fn t5_only_a_recorded_branch_is_committed() {
 }
 
 /// A4: a new leader parks requests until it has applied all entries of earlier ballots.
-#[test]
-fn a4_new_leader_serves_only_after_its_first_entry() {
+#[test] // Covers A4.
+fn new_leader_serves_only_after_its_first_entry() {
     let (recovered, values) = disk(log(&[]), 2);
     let mut bench = ReplicaFixture::admitted(3, recovered, values);
     let (own, campaigning) = bench.campaign();
@@ -173,8 +173,8 @@ fn a_new_leader_resumes_every_unfinished_delivery() {
 
 /// T16: a waiting session is notified of the last acknowledgement before it is logged, since the effects are
 /// already visible.
-#[test]
-fn t16_the_last_acknowledgement_ends_the_wait() {
+#[test] // Covers T16.
+fn the_last_acknowledgement_ends_the_wait() {
     let mut bench = serving();
     bench.decide(1, &commit(&[1, 2]));
     assert_eq!(bench.send_request(await_delivery(2)), StepOutput::default());
@@ -223,8 +223,8 @@ fn leader_without_a_quorum_steps_down_and_rejects_pending_requests() {
 }
 
 /// A5: a follower redirects to the leader and never returns "not found".
-#[test]
-fn a5_follower_redirects_to_the_known_leader() {
+#[test] // Covers A5.
+fn follower_redirects_to_the_known_leader() {
     let (recovered, values) = disk(log(&[]), 2);
     let mut bench = ReplicaFixture::admitted(3, recovered, values);
     let rejected = |leader| StepOutput::responses(vec![rejected(1, Rejection::NotLeader { leader })]);
@@ -235,8 +235,8 @@ fn a5_follower_redirects_to_the_known_leader() {
 
 /// T10: `Undecided` is returned only after a quorum has confirmed leadership in a round started after the
 /// query.
-#[test]
-fn t10_undecided_is_reported_after_a_quorum_round() {
+#[test] // Covers T10.
+fn undecided_is_reported_after_a_quorum_round() {
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
     let out = bench.send_request(query_outcome(1));
@@ -255,8 +255,8 @@ fn t10_undecided_is_reported_after_a_quorum_round() {
 /// T10: a round in flight does not confirm queries that arrive during it, since a new leader may have been
 /// elected after its heartbeats were sent. They share the next round, which does not wait for the heartbeat
 /// timer.
-#[test]
-fn t10_reads_during_a_quorum_round_share_the_next_one() {
+#[test] // Covers T10.
+fn reads_during_a_quorum_round_share_the_next_one() {
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
     let send = |bench: &mut ReplicaFixture, request| bench.send_request(query_outcome(request));
@@ -286,8 +286,8 @@ fn t10_reads_during_a_quorum_round_share_the_next_one() {
 
 /// T10, A5: the in-doubt list is served after a quorum round. It shows a transaction with an inquiring branch
 /// until it is decided, and a commit until its branch acknowledges.
-#[test]
-fn t10_in_doubt_list_needs_a_quorum_round_and_omits_resolved_transactions() {
+#[test] // Covers T10.
+fn in_doubt_list_needs_a_quorum_round_and_omits_resolved_transactions() {
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
     let cluster_id = bench.own(abort()).cluster_id;
@@ -385,8 +385,8 @@ fn unfinished_commits_are_in_doubt_until_acknowledged() {
 }
 
 /// A20: an inquiry may name any gtid. The leader tracks a bounded number and reports how many it dropped.
-#[test]
-fn a20_tracked_inquiries_are_bounded_and_drops_are_counted() {
+#[test] // Covers A20.
+fn tracked_inquiries_are_bounded_and_drops_are_counted() {
     use crate::leader::inquiries::{MAX_UNRESOLVED, UnresolvedTransactions};
     let mut inquiring = UnresolvedTransactions::default();
     let note = |inquiring: &mut UnresolvedTransactions, number: usize, watermark| {

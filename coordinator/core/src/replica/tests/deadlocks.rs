@@ -53,8 +53,8 @@ fn only(response: OutgoingResponse) -> StepOutput {
     StepOutput::responses(vec![response])
 }
 
-#[test]
-fn t28_youngest_transaction_of_a_cycle_is_its_only_victim_and_nothing_is_logged() {
+#[test] // Covers T28.
+fn youngest_transaction_of_a_cycle_is_its_only_victim_and_nothing_is_logged() {
     let mut bench = serving();
     for (waiter, blocker) in [(4, 1), (3, 1), (1, 2)] {
         assert_eq!(waits_for(&mut bench, waiter, blocker), StepOutput::default());
@@ -72,8 +72,8 @@ fn t28_youngest_transaction_of_a_cycle_is_its_only_victim_and_nothing_is_logged(
     assert_eq!(bench.attempts(txn(3))[0].deadlock, Some(cycle([1, 2, 3])));
 }
 
-#[test]
-fn t28_wait_that_has_ended_closes_no_cycle() {
+#[test] // Covers T28.
+fn wait_that_has_ended_closes_no_cycle() {
     let endings: [fn(&mut ReplicaFixture); 5] = [
         |bench| _ = bench.send_request_as(SessionId(1), report(branch_of(txn(1), 1), None)),
         |bench| _ = waits_for(bench, 1, 3),
@@ -89,8 +89,8 @@ fn t28_wait_that_has_ended_closes_no_cycle() {
     }
 }
 
-#[test]
-fn t28_deadlock_that_outlasts_its_notification_is_detected_again() {
+#[test] // Covers T28.
+fn deadlock_that_outlasts_its_notification_is_detected_again() {
     let mut bench = serving();
     let mut detected_at = Vec::new();
     for round in 0..8 {
@@ -103,8 +103,8 @@ fn t28_deadlock_that_outlasts_its_notification_is_detected_again() {
     assert_eq!(detected_at, [0, 4]);
 }
 
-#[test]
-fn t28_each_cycle_through_parallel_calls_has_a_victim() {
+#[test] // Covers T28.
+fn each_cycle_through_parallel_calls_has_a_victim() {
     let mut bench = serving();
     for other in [3, 4] {
         bench.send_request_as(SessionId(2), report(branch_of(txn(2), other), Some(txn(other))));
@@ -114,8 +114,8 @@ fn t28_each_cycle_through_parallel_calls_has_a_victim() {
     assert_eq!(waits_for(&mut bench, 1, 2), StepOutput::responses(victims.into()));
 }
 
-#[test]
-fn t28_cycles_of_one_and_of_a_hundred_transactions_are_found() {
+#[test] // Covers T28.
+fn cycles_of_one_and_of_a_hundred_transactions_are_found() {
     for length in [1, 100] {
         let mut bench = serving();
         for waiter in 1..length {
@@ -126,8 +126,8 @@ fn t28_cycles_of_one_and_of_a_hundred_transactions_are_found() {
     }
 }
 
-#[test]
-fn t28_session_can_neither_withdraw_nor_crowd_out_the_waits_of_another() {
+#[test] // Covers T28.
+fn session_can_neither_withdraw_nor_crowd_out_the_waits_of_another() {
     let mut bench = serving();
     waits_for(&mut bench, 1, 2);
     bench.send_request_as(SessionId(9), report(branch_of(txn(1), 1), None));
@@ -200,8 +200,8 @@ fn with_lease() -> ReplicaFixture {
     serving_after(&[grant()]).0
 }
 
-#[test]
-fn t28_locks_in_opposite_order_have_one_victim() {
+#[test] // Covers T28.
+fn locks_in_opposite_order_have_one_victim() {
     let mut bench = with_lease();
     for (id, name) in [(10, "a"), (20, "b"), (21, "a"), (30, "a")] {
         assert_eq!(claims(&mut bench, id, name, EXCLUSIVE), []);
@@ -215,8 +215,8 @@ fn t28_locks_in_opposite_order_have_one_victim() {
     }
 }
 
-#[test]
-fn t28_waiter_for_the_lock_is_the_victim_of_a_cycle_with_a_row_even_if_it_is_older() {
+#[test] // Covers T28.
+fn waiter_for_the_lock_is_the_victim_of_a_cycle_with_a_row_even_if_it_is_older() {
     let mut bench = with_lease();
     claims(&mut bench, 20, "a", EXCLUSIVE);
     claims(&mut bench, 10, "a", EXCLUSIVE);
@@ -226,8 +226,8 @@ fn t28_waiter_for_the_lock_is_the_victim_of_a_cycle_with_a_row_even_if_it_is_old
     );
 }
 
-#[test]
-fn t28_wait_for_a_lock_follows_it_to_its_next_holder() {
+#[test] // Covers T28.
+fn wait_for_a_lock_follows_it_to_its_next_holder() {
     let mut bench = with_lease();
     for id in [10, 20, 30] {
         claims(&mut bench, id, "a", EXCLUSIVE);
@@ -246,8 +246,8 @@ fn t28_wait_for_a_lock_follows_it_to_its_next_holder() {
     assert_eq!(report_claim(&mut bench, 20), lock_victim(3, &[("a", 2), ("", 3)]));
 }
 
-#[test]
-fn t28_claim_waits_for_every_shared_holder_and_for_what_blocks_the_first_in_its_queue() {
+#[test] // Covers T28.
+fn claim_waits_for_every_shared_holder_and_for_what_blocks_the_first_in_its_queue() {
     let mut bench = with_lease();
     claims(&mut bench, 10, "a", LockMode::Shared);
     claims(&mut bench, 20, "a", LockMode::Shared);
@@ -259,8 +259,8 @@ fn t28_claim_waits_for_every_shared_holder_and_for_what_blocks_the_first_in_its_
     );
 }
 
-#[test]
-fn t28_semaphore_blocks_only_while_all_of_its_holders_wait() {
+#[test] // Covers T28.
+fn semaphore_blocks_only_while_all_of_its_holders_wait() {
     let mut bench = with_lease();
     for id in [10, 20, 30] {
         claims(&mut bench, id, "a", LockMode::Permit { of: 2 });
@@ -272,8 +272,8 @@ fn t28_semaphore_blocks_only_while_all_of_its_holders_wait() {
     );
 }
 
-#[test]
-fn t28_parts_of_one_transaction_may_take_turns_with_a_lock() {
+#[test] // Covers T28.
+fn parts_of_one_transaction_may_take_turns_with_a_lock() {
     let mut bench = with_lease();
     claims(&mut bench, 10, "a", EXCLUSIVE);
     assert_eq!(claims(&mut bench, 11, "a", EXCLUSIVE), []);

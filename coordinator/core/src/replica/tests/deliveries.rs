@@ -61,8 +61,8 @@ fn only_a_new_session_triggers_redelivery() {
 }
 
 /// T11: only the database in the record can acknowledge. A copy of it with another id cannot.
-#[test]
-fn t11_acknowledgement_from_another_database_is_ignored() {
+#[test] // Covers T11.
+fn acknowledgement_from_another_database_is_ignored() {
     let mut bench = serving();
     bench.decide(1, &commit(&[1]));
     for request in [
@@ -86,8 +86,8 @@ fn t11_acknowledgement_from_another_database_is_ignored() {
 /// "A transaction can commit only if ... no RM has entered the aborted state" (CTC, section 2). A failure
 /// that a branch reports after the commit is shown as a heuristic hazard, and is neither an abort nor an
 /// acknowledgement (T8, B6).
-#[test]
-fn b6_a_hazard_after_the_commit_changes_no_outcome() {
+#[test] // Covers B6.
+fn a_hazard_after_the_commit_changes_no_outcome() {
     let mut bench = serving();
     bench.decide(1, &commit(&[1, 2]));
     let hazard = hazard(branch(1), "rolled back by hand");
@@ -122,8 +122,8 @@ fn b6_a_hazard_after_the_commit_changes_no_outcome() {
 }
 
 /// J7: the audit log keeps a settled branch's hazard report, author and reason, and every replica logs them.
-#[test]
-fn j7_audit_log_keeps_the_hazard_report_of_a_settled_branch() {
+#[test] // Covers J7.
+fn audit_log_keeps_the_hazard_report_of_a_settled_branch() {
     let mut bench = serving();
     bench.decide(1, &commit(&[1]));
     bench.send_request(hazard(branch(1), "rolled back by hand"));
@@ -149,8 +149,8 @@ fn j7_audit_log_keeps_the_hazard_report_of_a_settled_branch() {
 }
 
 /// B19, B20: unresponsive branches fill a database's window, but leave it after a few attempts.
-#[test]
-fn b20_stuck_branches_do_not_block_others() {
+#[test] // Covers B20.
+fn stuck_branches_do_not_block_others() {
     let mut bench = serving();
     let calls: Vec<u64> = (1..=MAX_BRANCHES as u64).collect();
     let in_window = 1024 / MAX_BRANCHES;
@@ -175,8 +175,8 @@ fn b20_stuck_branches_do_not_block_others() {
 
 /// The transaction manager retransmits its messages, since they may be lost (CTC, section 4). A commit is
 /// retried until it is acknowledged; an abort is sent once, and inquiries cover a loss (T6).
-#[test]
-fn t6_commit_is_retried_and_abort_is_sent_once() {
+#[test] // Covers T6.
+fn commit_is_retried_and_abort_is_sent_once() {
     let mut bench = serving();
     let other = at(0, 4);
     let (cause, branches) = (cause(), vec![named(3)]);
@@ -232,8 +232,8 @@ fn a_database_has_the_name_of_its_last_attachment() {
 
 /// T13: for each watermark, a database is notified once of the bound for deleting commit markers and of its
 /// own undelivered commits below it. Other databases' commits are omitted.
-#[test]
-fn t13_watermark_lists_unfinished_commits_below_it() {
+#[test] // Covers T13.
+fn watermark_lists_unfinished_commits_below_it() {
     let mut bench = serving();
     let attaching = bench.send_request_as(LATER, attach(9, OTHER_DATABASE));
     bench.sync(&attaching);
@@ -267,8 +267,8 @@ fn t13_watermark_lists_unfinished_commits_below_it() {
 }
 
 /// B19, B20: a branch that was retried often has a long backoff, unless a new session attaches its database.
-#[test]
-fn b19_new_session_receives_stuck_deliveries() {
+#[test] // Covers B19.
+fn new_session_receives_stuck_deliveries() {
     let mut bench = serving();
     bench.decide(1, &commit(&[1]));
     let repeats = (0..120)
@@ -284,8 +284,8 @@ fn b19_new_session_receives_stuck_deliveries() {
 /// B19: the branches of one transaction are scheduled together, but after one acknowledges, the others are
 /// still retried. Sessions awaiting the last acknowledgement are notified in request order, except closed
 /// ones.
-#[test]
-fn b19_branch_is_retried_after_its_sibling_acknowledges() {
+#[test] // Covers B19.
+fn branch_is_retried_after_its_sibling_acknowledges() {
     let mut bench = serving();
     let expected = vec![deliver(1), deliver(2), committed(1)];
     assert_eq!(bench.decide(1, &commit(&[1, 2])), expected);

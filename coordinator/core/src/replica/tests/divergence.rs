@@ -18,8 +18,8 @@ fn state(digest: u64) -> PeerMessage {
 }
 
 /// A2: one diverged peer raises an alarm. A replica that diverges from a majority stops serving queries.
-#[test]
-fn a2_diverged_replica_stops_serving() {
+#[test] // Covers A2.
+fn diverged_replica_stops_serving() {
     let mut bench = bench();
     let differing = bench.receive(2, state(1)).notices;
     let expected = Notice::PeerDiverged {
@@ -81,8 +81,8 @@ fn divergence_without_a_majority_is_logged_once_and_shown_until_resolved() {
 
 /// A2: in an idle cluster, the next milestone may be days away. A replica therefore compares the last one
 /// with each new process of a peer, even after starting from a checkpoint.
-#[test]
-fn a2_divergence_is_detected_after_a_restart() {
+#[test] // Covers A2.
+fn divergence_is_detected_after_a_restart() {
     let mut bench = bench();
     let digest = bench.replica.machine().digest();
     let out = bench.receive(2, hello(2, 1, ProcessNonce(2)));

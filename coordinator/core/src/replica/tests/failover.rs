@@ -21,8 +21,8 @@ fn redirected(request: u64, leader: Option<u8>) -> OutgoingResponse {
     rejected(request, Rejection::NotLeader { leader })
 }
 
-#[test]
-fn l12_follower_stands_early_only_if_its_leader_is_disconnected_and_refuses() {
+#[test] // Covers L12.
+fn follower_stands_early_only_if_its_leader_is_disconnected_and_refuses() {
     let process = ProcessNonce(2);
     for (inputs, is_early) in [
         (vec![disconnect(2, process), REFUSED], true),
@@ -39,8 +39,8 @@ fn l12_follower_stands_early_only_if_its_leader_is_disconnected_and_refuses() {
     }
 }
 
-#[test]
-fn l12_follower_that_grants_a_pre_vote_postpones_its_turn() {
+#[test] // Covers L12.
+fn follower_that_grants_a_pre_vote_postpones_its_turn() {
     let mut bench = following();
     bench.step(REFUSED);
     let out = bench.receive(3, PeerMessage::PreVote { attempt: 1 });
@@ -52,8 +52,8 @@ fn l12_follower_that_grants_a_pre_vote_postpones_its_turn() {
     assert!(stands(&bench.wait(1_000)));
 }
 
-#[test]
-fn l12_attach_is_held_until_the_next_leader_is_known() {
+#[test] // Covers L12.
+fn attach_is_held_until_the_next_leader_is_known() {
     let losses: [fn(&mut ReplicaFixture); 3] = [
         |bench| _ = bench.step(REFUSED),
         |bench| _ = bench.receive(2, resignation(ballot(1, 2), 0, 2)),
@@ -74,8 +74,8 @@ fn l12_attach_is_held_until_the_next_leader_is_known() {
     }
 }
 
-#[test]
-fn l12_held_attach_is_served_if_this_replica_wins() {
+#[test] // Covers L12.
+fn held_attach_is_served_if_this_replica_wins() {
     let (recovered, values) = disk(log(&[]), 2);
     let mut bench = ReplicaFixture::admitted(3, recovered, values);
     bench.receive(2, heartbeat(ballot(1, 2), 2, 1));
@@ -88,8 +88,8 @@ fn l12_held_attach_is_served_if_this_replica_wins() {
     assert_eq!(bench.receive(2, has_accepted(own, 3)).responses, [attached(1)]);
 }
 
-#[test]
-fn l12_replica_without_a_leader_for_long_holds_no_attach() {
+#[test] // Covers L12.
+fn replica_without_a_leader_for_long_holds_no_attach() {
     let mut bench = following();
     bench.step(REFUSED);
     bench.send_request(attach(1, DATABASE));
@@ -105,8 +105,8 @@ fn l12_replica_without_a_leader_for_long_holds_no_attach() {
     );
 }
 
-#[test]
-fn l12_each_scan_waits_for_a_heartbeat_round_of_its_own_and_delays_no_other_read() {
+#[test] // Covers L12.
+fn each_scan_waits_for_a_heartbeat_round_of_its_own_and_delays_no_other_read() {
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
     let mut out = bench.send_request(query_outcome(0));

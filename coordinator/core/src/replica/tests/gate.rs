@@ -12,8 +12,8 @@ fn two_steps() -> [Effects<Unsynced>; 2] {
     [step(), step()]
 }
 
-#[test]
-fn l2_response_without_a_write_waits_for_the_previous_write() {
+#[test] // Covers L2.
+fn response_without_a_write_waits_for_the_previous_write() {
     let [first, second] = two_steps();
     assert!(second.batch().is_none(), "nothing new to write");
     let mut group = GroupCommit::just_before(&first);
@@ -25,27 +25,27 @@ fn l2_response_without_a_write_waits_for_the_previous_write() {
 }
 
 /// A second gate does not know about the pending write, and would release the response before it is synced.
-#[test]
+#[test] // Covers L2.
 #[should_panic(expected = "must pass through one gate")]
-fn l2_second_gate_panics() {
+fn second_gate_panics() {
     let [first, second] = two_steps();
     let mut group = GroupCommit::just_before(&first);
     assert!(group.push(first).is_none());
     let _ = GroupCommit::default().push(second);
 }
 
-#[test]
+#[test] // Covers L2.
 #[should_panic(expected = "must pass through one gate")]
-fn l2_gate_that_missed_a_step_panics() {
+fn gate_that_missed_a_step_panics() {
     let [first, second] = two_steps();
     let mut group = GroupCommit::just_before(&first);
     let _ = group.push(second);
 }
 
 /// Effects cannot pass through another process's gate, even if their step numbers are consecutive.
-#[test]
+#[test] // Covers L2.
 #[should_panic(expected = "must pass through one gate")]
-fn l2_gate_of_another_process_panics() {
+fn gate_of_another_process_panics() {
     let [first, mut second] = two_steps();
     let mut group = GroupCommit::just_before(&first);
     assert!(group.push(first).is_none());

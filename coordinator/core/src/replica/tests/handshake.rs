@@ -88,8 +88,8 @@ fn peer_identity_is_synced_before_the_response() {
 
 /// A12: a replica that lost its disk must not rejoin under its old identity, so a different data directory
 /// under a known id is rejected.
-#[test]
-fn a12_wiped_directory_is_rejected() {
+#[test] // Covers A12.
+fn wiped_directory_is_rejected() {
     let mut bench = knows_replica_2();
     let text = format!(
         "replica 2 has data directory {}, but replica 1 knows it with data directory {}: the directory \
@@ -114,8 +114,8 @@ fn rolled_back_directory_is_rejected() {
 /// A start counter identifies one process, because it is synced before any message is sent. A second process
 /// with the same counter runs on a copied or rolled-back data directory, regardless of its ballots. This is
 /// logged once.
-#[test]
-fn l10_second_process_with_the_same_start_is_rejected() {
+#[test] // Covers L10.
+fn second_process_with_the_same_start_is_rejected() {
     let mut bench = knows_replica_2();
     bench.receive(2, hello(2, 4, PEER_PROCESS));
     let copy = hello(2, 4, ProcessNonce(0xfeed));
@@ -145,8 +145,8 @@ fn l10_second_process_with_the_same_start_is_rejected() {
 }
 
 /// A peer's identity survives a restart, so a copy of its data directory is still rejected afterward.
-#[test]
-fn l10_peer_identity_survives_a_restart() {
+#[test] // Covers L10.
+fn peer_identity_survives_a_restart() {
     let meta = {
         let mut bench = knows_replica_2();
         bench.receive(2, hello(2, 4, PEER_PROCESS));
@@ -164,8 +164,8 @@ fn l10_peer_identity_survives_a_restart() {
 
 /// A response to another process is ignored, even with the same start counter: it is late or meant for a
 /// process on a copied data directory. Neither a confirmation nor a contradiction applies to this process.
-#[test]
-fn l10_response_to_another_process_is_ignored() {
+#[test] // Covers L10.
+fn response_to_another_process_is_ignored() {
     let (mut bench, _) = ReplicaFixture::started(3, admitted_before(), vec![]);
     for contradiction in [None, Some("rolled back".into())] {
         let late = response_to(1, 2, ProcessNonce(0xfeed), contradiction);
@@ -227,8 +227,8 @@ fn directory_that_lost_acknowledged_writes_is_rejected() {
 }
 
 /// The reporting peer may restart and forget, so this replica persists the rejection for its next start.
-#[test]
-fn l10_rejection_survives_a_restart() {
+#[test] // Covers L10.
+fn rejection_survives_a_restart() {
     let mut bench = ReplicaFixture::fresh(3);
     bench.serve();
     let out = bench.receive(3, response_with_acks(Ballot::ZERO, Slot(5)));
@@ -246,8 +246,8 @@ fn l10_rejection_survives_a_restart() {
 
 /// A rolled-back copy presents start counters that peers have seen, but only until it catches up with the
 /// original. No peer would reject it after that, so it persists its own rejection.
-#[test]
-fn l10_rejected_copy_stays_rejected_after_its_start_counter_catches_up() {
+#[test] // Covers L10.
+fn rejected_copy_stays_rejected_after_its_start_counter_catches_up() {
     // Also a copy from before the first admission, which needs confirmation from all peers.
     for (copied, start) in [(admitted_before(), 2), (RecoveredState::default(), 1)] {
         let (mut bench, _) = ReplicaFixture::started(3, copied, vec![]);
@@ -267,8 +267,8 @@ fn l10_rejected_copy_stays_rejected_after_its_start_counter_catches_up() {
 }
 
 /// A data directory that is used under another replica's id is rejected there, but stays valid under its own.
-#[test]
-fn l10_directory_under_another_replica_id_is_not_marked() {
+#[test] // Covers L10.
+fn directory_under_another_replica_id_is_not_marked() {
     let (mut bench, _) = ReplicaFixture::started(3, admitted_as(2), vec![]);
     let out = bench.receive(3, response(2, Some("another directory was seen".into())));
     let admission = bench.replica.status().admission;
@@ -290,8 +290,8 @@ fn hello_of_copy() -> PeerMessage {
 /// Starting a copy of a running replica's data directory does not affect the original: the peer persists
 /// nothing about the copy and ignores its other messages. (Regression: the copy permanently displaced the
 /// original.)
-#[test]
-fn l10_copy_of_a_running_replica_must_wait() {
+#[test] // Covers L10.
+fn copy_of_a_running_replica_must_wait() {
     let mut bench = knows_replica_2();
     let before = bench.meta();
     bench.step(connect(2, PEER_PROCESS));
@@ -330,8 +330,8 @@ fn l10_copy_of_a_running_replica_must_wait() {
 
 /// A killed replica restarts before its peer notices. The peer admits it as soon as it detects the broken
 /// connection.
-#[test]
-fn l10_successor_is_admitted_once_the_old_connection_closes() {
+#[test] // Covers L10.
+fn successor_is_admitted_once_the_old_connection_closes() {
     let mut bench = knows_replica_2();
     bench.step(connect(2, PEER_PROCESS));
     bench.step(connect(2, COPY));
@@ -349,8 +349,8 @@ fn l10_successor_is_admitted_once_the_old_connection_closes() {
 }
 
 /// A duplicate process does not vote, persists nothing, and retries only with the peer that blocks it.
-#[test]
-fn l10_duplicate_process_retries_only_with_the_blocking_peer() {
+#[test] // Covers L10.
+fn duplicate_process_retries_only_with_the_blocking_peer() {
     let (mut bench, _) = ReplicaFixture::started(3, admitted_before(), vec![]);
     let before = bench.meta();
     let blocked = hello_response(2, HandshakeResult::DuplicateProcess);
@@ -379,8 +379,8 @@ fn l10_duplicate_process_retries_only_with_the_blocking_peer() {
 }
 
 /// A peer's report of an earlier process counts even after a majority has admitted this one.
-#[test]
-fn l10_duplicate_process_steps_down_even_after_admission() {
+#[test] // Covers L10.
+fn duplicate_process_steps_down_even_after_admission() {
     let (mut bench, _) = ReplicaFixture::started(3, admitted_before(), vec![]);
     bench.receive(2, response(2, None));
     bench.campaign();
@@ -391,8 +391,8 @@ fn l10_duplicate_process_steps_down_even_after_admission() {
 
 /// A peer may have been down when the others admitted a restarted replica. It ignores the votes of unknown
 /// processes, so the replica retries the handshake until it responds.
-#[test]
-fn l10_handshake_is_retried_until_a_connected_peer_responds() {
+#[test] // Covers L10.
+fn handshake_is_retried_until_a_connected_peer_responds() {
     let (mut bench, _) = ReplicaFixture::started(3, admitted_before(), vec![]);
     bench.receive(3, response(2, None));
     assert_eq!(bench.replica.status().admission, AdmissionState::Admitted);
@@ -405,8 +405,8 @@ fn l10_handshake_is_retried_until_a_connected_peer_responds() {
 /// A peer's successor may run on a wiped data directory, so the previous process's response does not end the
 /// retries, whether it arrives before or after that process disconnects. (Regression: a wiped replica ignored
 /// its leader until it was readmitted.)
-#[test]
-fn l10_late_response_of_a_previous_process_does_not_end_the_handshake() {
+#[test] // Covers L10.
+fn late_response_of_a_previous_process_does_not_end_the_handshake() {
     let successor = ProcessNonce(0x5c);
     let late_response = || message_from(2, PEER_PROCESS, response(2, None));
     let disconnection = || disconnect(2, PEER_PROCESS);
@@ -463,8 +463,8 @@ fn a_majority_of_five_is_three() {
 /// A data directory that was never admitted may be a wiped one whose old quorum has not responded, and two
 /// replicas that lost their disks must not admit each other. It therefore waits for all replicas and persists
 /// its admission.
-#[test]
-fn l10_a_new_directory_waits_for_every_replica() {
+#[test] // Covers L10.
+fn a_new_directory_waits_for_every_replica() {
     let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
     assert_eq!(bench.receive(2, response(1, None)), StepOutput::default());
     assert_eq!(bench.replica.status().admission, pending(&[1, 2], &[]));

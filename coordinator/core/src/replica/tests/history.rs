@@ -312,8 +312,8 @@ fn follower_gets_each_event_once_whichever_kind_of_entry_fills_its_page() {
     }
 }
 
-#[test]
-fn t6_inquiry_without_a_branch_logs_the_abort_after_the_deadline_and_is_never_in_doubt() {
+#[test] // Covers T6.
+fn inquiry_without_a_branch_logs_the_abort_after_the_deadline_and_is_never_in_doubt() {
     let mut bench = serving();
     let inquiry = inquire(gtid().placeholder_branch(), WALL.plus(10_000));
     bench.request_and_sync(SESSION, inquiry.clone());

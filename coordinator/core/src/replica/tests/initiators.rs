@@ -46,8 +46,8 @@ fn assert_inquiry(bench: &mut ReplicaFixture, gtid: Gtid, result: InquiryResult)
     );
 }
 
-#[test]
-fn t17_transactions_of_a_lost_initiator_abort_through_the_log() {
+#[test] // Covers T17.
+fn transactions_of_a_lost_initiator_abort_through_the_log() {
     let mut bench = with_two_instances();
     bench.step(ReplicaInput::SessionClosed(FIRST));
     assert_eq!(run_ms(&mut bench, 2_450), []);
@@ -77,8 +77,8 @@ fn t17_transactions_of_a_lost_initiator_abort_through_the_log() {
     assert_inquiry(&mut bench, gtid(), InquiryResult::Undecided);
 }
 
-#[test]
-fn t17_initiator_that_reconnects_keeps_its_transactions() {
+#[test] // Covers T17.
+fn initiator_that_reconnects_keeps_its_transactions() {
     for absent_ms in [1_000, 5_000] {
         let mut bench = with_two_instances();
         bench.step(ReplicaInput::SessionClosed(FIRST));
@@ -90,8 +90,8 @@ fn t17_initiator_that_reconnects_keeps_its_transactions() {
 }
 
 /// The other session is the initiator's own, or that of an instance with the same tag.
-#[test]
-fn t17_initiator_is_not_lost_while_any_session_has_its_tag() {
+#[test] // Covers T17.
+fn initiator_is_not_lost_while_any_session_has_its_tag() {
     let mut colliding = INITIATOR;
     colliding.0[0] = 0;
     assert_eq!(colliding.tag(), INITIATOR.tag());
@@ -104,8 +104,8 @@ fn t17_initiator_is_not_lost_while_any_session_has_its_tag() {
     }
 }
 
-#[test]
-fn t17_pause_of_the_leader_does_not_use_up_the_grace_period() {
+#[test] // Covers T17.
+fn pause_of_the_leader_does_not_use_up_the_grace_period() {
     let mut bench = with_two_instances();
     bench.step(ReplicaInput::SessionClosed(FIRST));
     bench.wait_and_sync(10_000_000);

@@ -97,8 +97,8 @@ fn malformed_messages_are_ignored() {
 }
 
 /// T10: a response to a heartbeat round that was never sent confirms no read, now or later.
-#[test]
-fn t10_response_to_an_unsent_round_confirms_no_read() {
+#[test] // Covers T10.
+fn response_to_an_unsent_round_confirms_no_read() {
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
     assert_eq!(
@@ -160,8 +160,8 @@ fn maximum_slot_does_not_overflow() {
 }
 
 /// A20: the core bounds every list that determines an entry's size, regardless of earlier checks.
-#[test]
-fn a20_a_request_for_too_many_databases_is_rejected() {
+#[test] // Covers A20.
+fn a_request_for_too_many_databases_is_rejected() {
     let mut bench = serving();
     let resources = (0..=MAX_RESOURCES)
         .map(|one| ResourceId([u8::try_from(one).expect("small"); 16]).into())
@@ -203,8 +203,8 @@ fn stale_accept_above_an_unreadable_slot_is_ignored() {
 /// T10, L10: a replica is not its own peer. Responding to its own heartbeat would form a quorum of two from
 /// one replica, and its own `Hello` would be persisted as an admission. A driver that connects it to itself
 /// has no effect.
-#[test]
-fn t10_a_replica_that_is_connected_to_itself_confirms_nothing() {
+#[test] // Covers T10.
+fn a_replica_that_is_connected_to_itself_confirms_nothing() {
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
     let before = bench.meta();

@@ -68,8 +68,8 @@ fn with_full_table() -> ReplicaFixture {
 }
 
 /// T14, A20: a full outcome table rejects new gtids, but still serves known ones.
-#[test]
-fn t14_full_table_rejects_new_gtids_and_serves_known_ones() {
+#[test] // Covers T14.
+fn full_table_rejects_new_gtids_and_serves_known_ones() {
     let mut bench = with_full_table();
     let next_expiry_in_ms = bench.replica.status().next_expiry_in_ms;
     let lag_ms = bench.replica.config.watermark_lag_ms;
@@ -91,8 +91,8 @@ fn t14_full_table_rejects_new_gtids_and_serves_known_ones() {
 /// seconds by one cutoff in the log. Initiators, branches past their deadline and earlier inquirers are
 /// notified. (Regression: aborts needed records, so beyond a small reserve, rows stayed locked until the
 /// watermark freed capacity.)
-#[test]
-fn t14_full_table_bulk_aborts_rejected_transactions() {
+#[test] // Covers T14.
+fn full_table_bulk_aborts_rejected_transactions() {
     let mut bench = with_full_table();
     let [late, early] = [10, 11].map(|number| branch_of(at(0, number), 1));
     bench.decide(2, &of(at(0, 9), commit(&[1])));
@@ -132,8 +132,8 @@ fn t14_full_table_bulk_aborts_rejected_transactions() {
 
 /// T14: a full outcome table accepts an operator's abort with its reason. Nothing else can abort a
 /// transaction from the future.
-#[test]
-fn t14_full_table_accepts_an_operator_abort() {
+#[test] // Covers T14.
+fn full_table_accepts_an_operator_abort() {
     let mut bench = with_full_table();
     let cause = AbortCause::new(AbortKind::Operator, "ada: its clock had jumped");
     let operator_abort = |number| Decide {
@@ -159,8 +159,8 @@ fn t14_full_table_accepts_an_operator_abort() {
 
 /// T14: a deadline cannot precede its transaction's start. An inquiry for a far-future gtid, with any
 /// deadline, creates no record, which the watermark would not free. (Regression.)
-#[test]
-fn t14_inquiry_for_a_future_gtid_is_undecided() {
+#[test] // Covers T14.
+fn inquiry_for_a_future_gtid_is_undecided() {
     let mut bench = serving();
     let branch = branch_of(at(1_000_000_000, 1), 1);
     let out = bench.send_request(inquire(branch, UnixMillis(0)));
@@ -199,8 +199,8 @@ fn timestamp_with(replica_count: u8, own: UnixMillis, others: &[UnixMillis]) -> 
 /// T14: timestamp = min(own clock, time reached by a quorum's clocks). One clock that is a year ahead moves
 /// neither timestamp nor watermark, whichever replica has it. With one that lags, the lower of the two
 /// applies.
-#[test]
-fn t14_one_wrong_clock_does_not_advance_log_time() {
+#[test] // Covers T14.
+fn one_wrong_clock_does_not_advance_log_time() {
     let expected = (WALL, UnixMillis(0));
     let ahead = WALL.plus(YEAR_MS);
     assert_eq!(timestamp_with(3, WALL, &[WALL]), expected);
@@ -219,8 +219,8 @@ fn t14_one_wrong_clock_does_not_advance_log_time() {
 
 /// T14: two of five clocks may be wrong, including the leader's, while only two followers have responded. The
 /// median of those three is then wrong. (Regression, found by simulator seed 73.)
-#[test]
-fn t14_minority_of_wrong_clocks_does_not_advance_log_time() {
+#[test] // Covers T14.
+fn minority_of_wrong_clocks_does_not_advance_log_time() {
     let expected = (WALL, UnixMillis(0));
     let ahead = WALL.plus(YEAR_MS);
     assert_eq!(timestamp_with(5, ahead, &[ahead, WALL]), expected);
@@ -233,8 +233,8 @@ fn t14_minority_of_wrong_clocks_does_not_advance_log_time() {
 }
 
 /// T11: a branch prepared under another coordinator gets no response, not even `Undecided`.
-#[test]
-fn t11_a_foreign_inquiry_is_ignored() {
+#[test] // Covers T11.
+fn a_foreign_inquiry_is_ignored() {
     let mut bench = serving();
     let foreign = SessionRequest::Inquire {
         branch: branch(1),
@@ -248,8 +248,8 @@ fn t11_a_foreign_inquiry_is_ignored() {
 
 /// A20: inquiries are never rejected, so no session limit applies. Beyond a per-transaction limit, a session
 /// that invents thousands of executions gets `Undecided`. All other branches get the logged outcome.
-#[test]
-fn a20_the_inquiries_that_wait_for_one_abort_are_bounded() {
+#[test] // Covers A20.
+fn the_inquiries_that_wait_for_one_abort_are_bounded() {
     let mut bench = serving();
     bench.wait(31_000_000);
     let execution = |number: usize| BranchId {
@@ -275,8 +275,8 @@ fn a20_the_inquiries_that_wait_for_one_abort_are_bounded() {
 }
 
 /// A20: requests parked at a new leader are bounded in bytes too, and closing a session frees its share.
-#[test]
-fn a20_parked_requests_are_bounded_in_bytes() {
+#[test] // Covers A20.
+fn parked_requests_are_bounded_in_bytes() {
     let mut bench = ReplicaFixture::fresh(3);
     let command = abort().encode();
     bench.replica.config.limits.max_queue_bytes = 2 * command.len();

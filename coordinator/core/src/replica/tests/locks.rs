@@ -58,8 +58,8 @@ impl ReplicaFixture {
 }
 
 /// I4: a deposed leader acknowledges no keep-alive, since the next leader may have expired the lease.
-#[test]
-fn i4_keep_alive_is_acknowledged_after_a_quorum_round() {
+#[test] // Covers I4.
+fn keep_alive_is_acknowledged_after_a_quorum_round() {
     let (recovered, values) = disk(log(&[grant()]), 3);
     let mut bench = ReplicaFixture::admitted(3, recovered, values);
     let own = bench.serve_after(3);
@@ -78,8 +78,8 @@ fn i4_keep_alive_is_acknowledged_after_a_quorum_round() {
 }
 
 /// I4: a new leader restarts every lease with its full TTL. I3: it then expires through a log entry.
-#[test]
-fn i4_new_leader_restarts_every_lease_ttl() {
+#[test] // Covers I4.
+fn new_leader_restarts_every_lease_ttl() {
     let (mut bench, _) = serving_after(&[grant()]);
     for _ in 0..99 {
         bench.wait_and_sync(TTL_US / 100);
@@ -98,8 +98,8 @@ fn i4_new_leader_restarts_every_lease_ttl() {
 
 /// I3: a keep-alive is not acknowledged once the lease's expiry has been proposed, even if that is not
 /// decided yet.
-#[test]
-fn i3_late_keep_alive_reports_expiry() {
+#[test] // Covers I3.
+fn late_keep_alive_reports_expiry() {
     let (mut bench, _) = serving_after(&[grant()]);
     let ending = bench.wait(TTL_US + 1_000_000);
     assert!(bench.has_lease(), "the expiry is not synced yet");
@@ -112,8 +112,8 @@ fn i3_late_keep_alive_reports_expiry() {
 }
 
 /// I11: if the queue is full, a lease's expiry is proposed again later.
-#[test]
-fn i11_lease_expiry_is_retried_until_logged() {
+#[test] // Covers I11.
+fn lease_expiry_is_retried_until_logged() {
     let (mut bench, _) = serving_after(&[grant()]);
     bench.replica.config.limits.max_queued_commands = 0;
     bench.wait_and_sync(TTL_US + 1_000_000);

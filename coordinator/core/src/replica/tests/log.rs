@@ -14,8 +14,8 @@ fn accepts(out: &StepOutput) -> Vec<u64> {
 
 /// L3: a slot that the candidate cannot read is not empty. With one readable report it waits; the third
 /// replica's report completes a quorum of readable ones, and the highest is proposed.
-#[test]
-fn l3_a_candidate_waits_for_a_quorum_of_readable_reports() {
+#[test] // Covers L3.
+fn a_candidate_waits_for_a_quorum_of_readable_reports() {
     let recovered = RecoveredState {
         unreadable: BTreeSet::from([Slot(1)]),
         ..RecoveredState::default()
@@ -37,8 +37,8 @@ fn l3_a_candidate_waits_for_a_quorum_of_readable_reports() {
 
 /// L5: a candidate first catches up to the highest decided prefix among its promises, and proposes nothing
 /// below it.
-#[test]
-fn l5_candidate_fetches_the_decided_prefix_of_its_promises() {
+#[test] // Covers L5.
+fn candidate_fetches_the_decided_prefix_of_its_promises() {
     let mut bench = ReplicaFixture::fresh(3);
     let (own, campaigning) = bench.campaign();
     bench.sync(&campaigning);
@@ -71,8 +71,8 @@ fn a_lagging_replica_gets_its_pre_vote() {
 
 /// A13: "the leader can propose command 141 before it learns that its proposed command 140 has been chosen"
 /// (PMS, 3), but nothing above a gap is applied, so the response for 141 follows that for 140.
-#[test]
-fn a13_slot_above_a_gap_is_applied_after_it() {
+#[test] // Covers A13.
+fn slot_above_a_gap_is_applied_after_it() {
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
     for number in [1, 2] {
@@ -111,8 +111,8 @@ fn a_nack_deposes_a_leader_and_a_late_accepted_decides_nothing() {
 
 /// A9: a leader's timeout is only a proposal in its ballot. If the leader is deposed before it is decided,
 /// nothing is aborted and the branch gets `Undecided`. T10: an unconfirmed read is not served either.
-#[test]
-fn a9_a_deposed_leaders_timeout_aborts_nothing() {
+#[test] // Covers A9.
+fn a_deposed_leaders_timeout_aborts_nothing() {
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
     let cluster_id = bench.own(abort()).cluster_id;
@@ -144,8 +144,8 @@ fn a9_a_deposed_leaders_timeout_aborts_nothing() {
 
 /// A16: the election timeout counts from the replica's own start, and after a denied pre-vote from that
 /// attempt.
-#[test]
-fn a16_election_timeout_counts_from_startup() {
+#[test] // Covers A16.
+fn election_timeout_counts_from_startup() {
     let mut bench = ReplicaFixture::fresh(3);
     let is_pre_vote = |out: &StepOutput| {
         out.early
@@ -161,8 +161,8 @@ fn a16_election_timeout_counts_from_startup() {
 
 /// A2, A3; PMMC, R3: the state depends only on the decided values. A leader that decided them one by one and
 /// a replica that learned them together at another time have equal states.
-#[test]
-fn a2_a3_the_state_is_a_function_of_the_log() {
+#[test] // Covers A2, A3.
+fn the_state_is_a_function_of_the_log() {
     let mut leader = ReplicaFixture::fresh(3);
     let own = leader.serve();
     let out = leader.send_request(propose_as(1, &leader.own(abort())));
@@ -190,8 +190,8 @@ fn duplicate_prepare_is_idempotent() {
 }
 
 /// L9: a replica with a full disk rejects requests as read-only and does not campaign.
-#[test]
-fn l9_full_disk_makes_a_replica_read_only() {
+#[test] // Covers L9.
+fn full_disk_makes_a_replica_read_only() {
     let mut bench = ReplicaFixture::fresh(3);
     bench.serve();
     let full = ReplicaInput::WriteFailed {

@@ -73,8 +73,8 @@ fn rejection(out: &StepOutput) -> String {
 
 /// The other replicas decide the entry, nothing is proposed above it until it is applied, and the command is
 /// idempotent.
-#[test]
-fn l6_a_readmission_is_a_barrier_that_the_others_decide() {
+#[test] // Covers L6.
+fn a_readmission_is_a_barrier_that_the_others_decide() {
     let (mut bench, own) = with_applicant();
     let requested = request_readmission(&mut bench, 3);
     let slot = Slot(2);
@@ -144,8 +144,8 @@ fn apply_from(bench: &mut ReplicaFixture, replica: u8, address: &str) {
     bench.receive(replica, hello_renewed(AdmissionClaim::Rejected, 1));
 }
 
-#[test]
-fn l6_change_records_the_configured_addresses_and_that_of_the_admitted_replica() {
+#[test] // Covers L6.
+fn change_records_the_configured_addresses_and_that_of_the_admitted_replica() {
     let some = |address: &str| Some(String::from(address));
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
@@ -174,8 +174,8 @@ fn l6_change_records_the_configured_addresses_and_that_of_the_admitted_replica()
 }
 
 /// A20: the peer chooses the address, and no replica could decode an entry with this one.
-#[test]
-fn a20_oversized_address_is_not_recorded() {
+#[test] // Covers A20.
+fn oversized_address_is_not_recorded() {
     let (mut bench, own) = with_applicant();
     apply_from(&mut bench, 3, &"x".repeat(70_000));
     let readmitted = request_readmission(&mut bench, 3);
@@ -216,8 +216,8 @@ fn handshake_result(out: &StepOutput) -> HandshakeResult {
 }
 
 /// The log overrides what a peer knew: the old data directory is rejected, and its votes no longer count.
-#[test]
-fn l10_log_overrides_known_peer_identity() {
+#[test] // Covers L10.
+fn log_overrides_known_peer_identity() {
     let mut bench = after_readmission();
     assert_eq!(bench.receive(3, prepare(ballot(5, 3), 1)), StepOutput::default());
     assert_eq!(bench.replica.ignored(), &[IgnoreReason::UnknownProcess]);
@@ -237,8 +237,8 @@ fn l10_log_overrides_known_peer_identity() {
 }
 
 /// A peer that has not applied the admission yet catches up before it checks the new data directory.
-#[test]
-fn l10_lagging_peer_catches_up_before_the_handshake() {
+#[test] // Covers L10.
+fn lagging_peer_catches_up_before_the_handshake() {
     let mut bench = ReplicaFixture::fresh(3);
     let out = bench.receive(3, hello_renewed(AdmissionClaim::Admitted(Slot(1)), 1));
     assert_eq!(out.gated, vec![]);
@@ -248,8 +248,8 @@ fn l10_lagging_peer_catches_up_before_the_handshake() {
 
 /// A rejected replica takes an incarnation that has never voted. It participates once it has applied the slot
 /// that admits this incarnation and a quorum of others confirms it, and it adopts their promises.
-#[test]
-fn l10_a_readmitted_replica_counts_from_its_slot_on() {
+#[test] // Covers L10.
+fn a_readmitted_replica_counts_from_its_slot_on() {
     let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
     bench.respond_to_hello(2, HandshakeResult::Contradiction("wiped".into()));
     let renewed = bench.meta().renewed.expect("a new incarnation");
@@ -292,8 +292,8 @@ fn l10_a_readmitted_replica_counts_from_its_slot_on() {
 /// A process keeps its start counter and nonce when it takes a new incarnation. No response to the previous
 /// one applies to the new one, before or after peers confirm it. (Regression: a late contradiction rejected
 /// the readmitted data directory, which left a cluster of two voters without a quorum.)
-#[test]
-fn l10_response_to_a_previous_incarnation_is_ignored() {
+#[test] // Covers L10.
+fn response_to_a_previous_incarnation_is_ignored() {
     let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
     bench.respond_to_hello(2, HandshakeResult::Contradiction("wiped".into()));
     let renewed = bench.meta().renewed.expect("a new incarnation");
@@ -324,8 +324,8 @@ fn l10_response_to_a_previous_incarnation_is_ignored() {
 
 /// No late response stops a rejected replica from reapplying: neither one to an older `Hello`, nor one that
 /// reports an earlier process. (Both found by the simulator: the leader missed the application.)
-#[test]
-fn l10_a_rejected_replica_applies_until_the_log_admits_it() {
+#[test] // Covers L10.
+fn a_rejected_replica_applies_until_the_log_admits_it() {
     let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
     let response = |handshake_result| hello_response(1, handshake_result);
     bench.step(connect(3, NEWCOMER));
@@ -338,8 +338,8 @@ fn l10_a_rejected_replica_applies_until_the_log_admits_it() {
 
 /// A candidate that finds a readmission in phase 1 completes it and repeats phase 1 above it, since its
 /// promises came from the previous members.
-#[test]
-fn l6_phase_one_restarts_above_a_membership_change() {
+#[test] // Covers L6.
+fn phase_one_restarts_above_a_membership_change() {
     let mut bench = ReplicaFixture::fresh(3);
     let (own, campaigning) = bench.campaign();
     bench.sync(&campaigning);
@@ -414,8 +414,8 @@ fn members(bench: &ReplicaFixture) -> (Vec<u8>, Vec<u8>) {
 
 /// A14: a new replica starts as a learner. It is promoted once it has caught up, and a majority of four is
 /// then three.
-#[test]
-fn a14_l6_a_new_replica_learns_before_it_counts() {
+#[test] // Covers A14, L6.
+fn a_new_replica_learns_before_it_counts() {
     let (mut bench, own) = with_newcomer();
     let requested = change(&mut bench, MemberAction::Add, 4);
     let added = decide(&mut bench, &requested, own, 2, &[2]);
@@ -468,8 +468,8 @@ fn learner_without_a_leader_polls_for_decided_slots() {
 }
 
 /// A change that would leave no majority is rejected. A completed change gets the same response again.
-#[test]
-fn l6_a_change_that_would_cost_the_majority_is_rejected() {
+#[test] // Covers L6.
+fn a_change_that_would_cost_the_majority_is_rejected() {
     let transcript = transcript!();
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
@@ -695,8 +695,8 @@ fn removed_replica_does_not_disrupt_the_cluster() {
 
 /// Replicas with different initial members do not admit each other, and both can continue once their
 /// configuration is fixed.
-#[test]
-fn l6_replicas_with_different_initial_members_do_not_admit_each_other() {
+#[test] // Covers L6.
+fn replicas_with_different_initial_members_do_not_admit_each_other() {
     let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
     let mut other = hello_renewed(AdmissionClaim::First, 1);
     if let PeerMessage::Hello {
@@ -716,8 +716,8 @@ fn l6_replicas_with_different_initial_members_do_not_admit_each_other() {
 
 /// A member that was down during membership changes catches up from unknown replicas, provided that they
 /// present the cluster id.
-#[test]
-fn l6_lagging_replica_learns_from_unknown_members() {
+#[test] // Covers L6.
+fn lagging_replica_learns_from_unknown_members() {
     let mut bench = ReplicaFixture::fresh(3);
     bench.serve();
     bench.step(ReplicaInput::Drain);
@@ -740,8 +740,8 @@ fn l6_lagging_replica_learns_from_unknown_members() {
 
 /// An apparent non-member may have been added since and be connected to the original of this copy. Its
 /// response therefore counts, and the handshake is retried until it changes.
-#[test]
-fn l10_handshake_is_retried_with_a_blocking_non_member() {
+#[test] // Covers L10.
+fn handshake_is_retried_with_a_blocking_non_member() {
     let mut bench = ReplicaFixture::fresh(3);
     bench.serve();
     bench.step(connect(4, NEWCOMER));
@@ -769,8 +769,8 @@ fn l10_handshake_is_retried_with_a_blocking_non_member() {
 }
 
 /// The metadata that a replica persists to apply for readmission needs no space in the log.
-#[test]
-fn l10_replica_rejected_with_a_full_disk_applies_once_space_is_free() {
+#[test] // Covers L10.
+fn replica_rejected_with_a_full_disk_applies_once_space_is_free() {
     let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
     let (text, kind) = ("no space".to_string(), WriteFailure::Full);
     bench.step(ReplicaInput::WriteFailed { text, kind });
@@ -796,8 +796,8 @@ fn l10_replica_rejected_with_a_full_disk_applies_once_space_is_free() {
 
 /// An empty data directory replays a time when this replica was the only member. No confirmation was needed
 /// then, but the directory has lost its votes and must not be admitted. (Found by seed 50183.)
-#[test]
-fn l10_wiped_replica_is_not_admitted_by_an_old_single_member_configuration() {
+#[test] // Covers L10.
+fn wiped_replica_is_not_admitted_by_an_old_single_member_configuration() {
     let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
     let alone = changed(MembershipChange {
         replica: ReplicaId(3),
@@ -817,8 +817,8 @@ fn l10_wiped_replica_is_not_admitted_by_an_old_single_member_configuration() {
 /// A replica was removed and added again. The record of its addition is then corrupted, so after a restart
 /// its log ends while it was not a member. It keeps its incarnation and participates again once it has
 /// relearned the record. (Regression, found by seed 60504: it took a new incarnation and needed readmission.)
-#[test]
-fn l10_replica_that_cannot_read_its_admission_keeps_its_incarnation() {
+#[test] // Covers L10.
+fn replica_that_cannot_read_its_admission_keeps_its_incarnation() {
     let added = |incarnation| MembershipChange {
         replica: ReplicaId(1),
         incarnation: Some(incarnation),
@@ -861,8 +861,8 @@ fn l10_replica_that_cannot_read_its_admission_keeps_its_incarnation() {
 /// The log of a replica that was down may name only members that have since left. It therefore sends `Hello`
 /// to every connected replica, and a member reports its removal. (Regression, found by seed
 /// 3133989530846701668: it waited forever and could not be added again.)
-#[test]
-fn l10_returning_replica_sends_hello_to_unknown_members() {
+#[test] // Covers L10.
+fn returning_replica_sends_hello_to_unknown_members() {
     let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
     bench.step(connect(4, NEWCOMER));
     let is_hello =

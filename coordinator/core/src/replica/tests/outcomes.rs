@@ -30,8 +30,8 @@ impl StateMachineFixture {
 
 /// T9: `apply` checks the record first and the watermark second. A record that the watermark passes in the
 /// same entry still counts; without one, a `Decide` below the watermark has no effect.
-#[test]
-fn t9_decide_below_the_watermark_has_no_effect() {
+#[test] // Covers T9.
+fn decide_below_the_watermark_has_no_effect() {
     let mut log = StateMachineFixture::new();
     log.apply(UnixMillis(0), &[Command::Decide(commit(&[1]))]);
     let late = of(at(1, 4), commit(&[1]));
@@ -50,8 +50,8 @@ fn t9_decide_below_the_watermark_has_no_effect() {
 
 /// B10, T9: a commit is retained, however old, until every participant has acknowledged. The watermark then
 /// frees it.
-#[test]
-fn b10_an_unacknowledged_commit_is_kept_forever() {
+#[test] // Covers B10.
+fn an_unacknowledged_commit_is_kept_forever() {
     let mut log = StateMachineFixture::new();
     log.apply(UnixMillis(0), &[Command::Decide(commit(&[1]))]);
     log.apply(WALL.plus(3_600_000), &[Command::Noop]);
@@ -64,8 +64,8 @@ fn b10_an_unacknowledged_commit_is_kept_forever() {
 
 /// J7, T9: settling ends the delivery but keeps the record. A branch whose database returns years later gets
 /// `Committed`; `Aborted` would break atomicity. (Regression: the record expired with the watermark.)
-#[test]
-fn j7_settled_commit_is_retained_forever() {
+#[test] // Covers J7.
+fn settled_commit_is_retained_forever() {
     let mut bench = serving();
     bench.decide(1, &commit(&[1, 2]));
     bench.send_request(acknowledge(branch(1)));
@@ -92,8 +92,8 @@ fn j7_settled_commit_is_retained_forever() {
 }
 
 /// J7: an operator command needs an author, a reason and an unfinished branch.
-#[test]
-fn j7_settle_without_an_author_or_a_branch_is_rejected() {
+#[test] // Covers J7.
+fn settle_without_an_author_or_a_branch_is_rejected() {
     let mut bench = serving();
     let text = "an operator command requires an author and a reason".to_string();
     let without_author = SessionRequest::Intervene {
@@ -115,8 +115,8 @@ fn j7_settle_without_an_author_or_a_branch_is_rejected() {
 
 /// B9: an inquiry past the deadline records an abort, so that a delayed commit request gets `Aborted` and
 /// cannot revive the transaction (B15: the outcome table serializes the two).
-#[test]
-fn b9_commit_after_an_inquiry_abort_is_aborted() {
+#[test] // Covers B9.
+fn commit_after_an_inquiry_abort_is_aborted() {
     let mut bench = serving();
     bench.wait(31_000_000);
     let out = bench.send_request(inquire(branch(1), WALL.plus(30_000)));
@@ -135,8 +135,8 @@ fn b9_commit_after_an_inquiry_abort_is_aborted() {
 
 /// B15, T6: when an inquiry's abort races with a commit, the log decides once, and the branch receives that
 /// outcome.
-#[test]
-fn b15_commit_logged_before_an_inquiry_abort_wins() {
+#[test] // Covers B15.
+fn commit_logged_before_an_inquiry_abort_wins() {
     let mut bench = serving();
     bench.wait(31_000_000);
     let entry = bench.send_request(propose_as(1, &commit(&[1])));
@@ -149,8 +149,8 @@ fn b15_commit_logged_before_an_inquiry_abort_wins() {
 }
 
 /// T5, B5: an empty commit never succeeds. A commit lists branches or counts read-only votes.
-#[test]
-fn b5_an_empty_commit_is_rejected_and_a_read_only_one_is_logged() {
+#[test] // Covers B5.
+fn an_empty_commit_is_rejected_and_a_read_only_one_is_logged() {
     let mut bench = serving();
     let text = "a commit must have at least one branch or read-only vote".to_string();
     let empty = commit_of(vec![], 0);
@@ -168,8 +168,8 @@ fn b5_an_empty_commit_is_rejected_and_a_read_only_one_is_logged() {
 }
 
 /// T5: another execution of the same call in the same transaction is not the work that was committed.
-#[test]
-fn t5_another_execution_of_a_call_is_a_mismatch() {
+#[test] // Covers T5.
+fn another_execution_of_a_call_is_a_mismatch() {
     let mut bench = serving();
     bench.decide(1, &commit(&[1]));
     let again = BranchRef {
@@ -185,8 +185,8 @@ fn t5_another_execution_of_a_call_is_a_mismatch() {
 }
 
 /// T5: a delivered commit keeps only digests of its branches, which still distinguish them from all others.
-#[test]
-fn t5_delivered_commit_still_identifies_its_branches() {
+#[test] // Covers T5.
+fn delivered_commit_still_identifies_its_branches() {
     let mut log = StateMachineFixture::new();
     let both = vec![named(1), named(2)];
     log.apply(UnixMillis(0), &[Command::Decide(commit_of(both.clone(), 3))]);
@@ -241,8 +241,8 @@ fn t5_delivered_commit_still_identifies_its_branches() {
 
 /// T9: below the watermark, a transaction is `Expired` and an inquiring branch `Aborted`, since a commit that
 /// included it would still be retained.
-#[test]
-fn t9_missing_record_below_the_watermark_is_conclusive() {
+#[test] // Covers T9.
+fn missing_record_below_the_watermark_is_conclusive() {
     let mut bench = serving();
     bench.run_for(700);
     bench.decide(1, &abort_at(bench.now.wall, 5));
@@ -259,8 +259,8 @@ fn t9_missing_record_below_the_watermark_is_conclusive() {
 
 /// T9, B8: a client that kept retrying through an outage longer than the watermark lag gets the outcome, not
 /// `Expired`. (Regression: the first entry after the outage advanced the watermark.)
-#[test]
-fn t9_outcomes_survive_a_long_outage() {
+#[test] // Covers T9.
+fn outcomes_survive_a_long_outage() {
     let before = Gtid::new(WALL.minus(3_600_000), [3; 10]);
     let commit = |calls| Decide {
         gtid: before,
@@ -283,8 +283,8 @@ fn t9_outcomes_survive_a_long_outage() {
 }
 
 /// T9: the same holds after all replicas were suspended and the leader resumes without an election.
-#[test]
-fn t9_outcomes_survive_a_cluster_suspend() {
+#[test] // Covers T9.
+fn outcomes_survive_a_cluster_suspend() {
     let records = log(&[Command::Decide(commit(&[1])), Command::Delivered(vec![gtid()])]);
     let mut bench = serving_on(records).0;
     bench.decide(1, &abort_at(bench.now.wall, 5));
@@ -299,8 +299,8 @@ fn t9_outcomes_survive_a_cluster_suspend() {
 
 /// T9: the same holds after only the leader paused for seconds and no other was elected. (Found by the
 /// simulator, `leader-paused.plan`.)
-#[test]
-fn t9_leader_pause_does_not_advance_the_watermark() {
+#[test] // Covers T9.
+fn leader_pause_does_not_advance_the_watermark() {
     let records = log(&[Command::Decide(commit(&[1])), Command::Delivered(vec![gtid()])]);
     let mut bench = serving_on(records).0;
     bench.decide(1, &abort_at(bench.now.wall, 5));
@@ -317,8 +317,8 @@ fn t9_leader_pause_does_not_advance_the_watermark() {
 
 /// T14: a branch prepared under a clock that jumped ahead holds its locks until that time, unless an operator
 /// aborts it. Other proposers are rejected, since nothing is certain about the future.
-#[test]
-fn t14_operator_can_abort_a_future_transaction() {
+#[test] // Covers T14.
+fn operator_can_abort_a_future_transaction() {
     let mut bench = serving();
     let ahead = Gtid::new(bench.now.wall.plus(3_600_000), [1; 10]);
     let abort_by = |kind| Decide {
@@ -354,8 +354,8 @@ fn t14_operator_can_abort_a_future_transaction() {
 
 /// T14: a query for a future gtid is rejected. An old gtid without an outcome expires when it is queried,
 /// even if the log is idle.
-#[test]
-fn t14_future_query_is_rejected_and_old_query_advances_the_watermark() {
+#[test] // Covers T14.
+fn future_query_is_rejected_and_old_query_advances_the_watermark() {
     let mut bench = serving();
     bench.run_for(610);
     let ahead = Gtid::new(bench.now.wall.plus(3_600_000), [1; 10]);
@@ -373,8 +373,8 @@ fn t14_future_query_is_rejected_and_old_query_advances_the_watermark() {
 
 /// T14: a cluster first started with clocks a year ahead accepts new transactions as soon as they are
 /// corrected. (Regression: it rejected them as expired for a year.)
-#[test]
-fn t14_clocks_ahead_at_first_start_have_no_lasting_effect() {
+#[test] // Covers T14.
+fn clocks_ahead_at_first_start_have_no_lasting_effect() {
     let mut bench = serving();
     let decide_now = |bench: &mut ReplicaFixture, number| {
         let decide = abort_at(bench.now.wall, number);
@@ -390,8 +390,8 @@ fn t14_clocks_ahead_at_first_start_have_no_lasting_effect() {
 
 /// T14: clocks that were an hour ahead, as with a wrong time zone, leave the watermark 50 minutes ahead. An
 /// operator can move it back, unless it is less than twice the lag ahead.
-#[test]
-fn t14_log_time_an_hour_ahead_can_be_moved_back() {
+#[test] // Covers T14.
+fn log_time_an_hour_ahead_can_be_moved_back() {
     for (ahead_ms, is_rejected) in [(50 * 60_000, false), (15 * 60_000, true)] {
         let watermark = WALL.plus(ahead_ms);
         let mut records = log(&[]);

@@ -52,8 +52,8 @@ fn to_voter(sent: OutgoingResponse) -> OutgoingResponse {
 }
 
 /// A hint that is absent, omitted at the end or names an instance without a session selects the first session.
-#[test]
-fn b23_commit_goes_to_the_voter_if_it_has_a_session() {
+#[test] // Covers B23.
+fn commit_goes_to_the_voter_if_it_has_a_session() {
     let mut bench = with_two_instances();
     let hints = [None, Some(VOTER), Some(InstanceId([9; 16]))];
     assert_eq!(
@@ -68,8 +68,8 @@ fn b23_commit_goes_to_the_voter_if_it_has_a_session() {
     );
 }
 
-#[test]
-fn b23_unacknowledged_commit_goes_to_another_instance() {
+#[test] // Covers B23.
+fn unacknowledged_commit_goes_to_another_instance() {
     let mut bench = with_two_instances();
     propose_hinted(&mut bench, &commit(&[1]), &[Some(VOTER)]);
     let resent = (0..30)
@@ -78,8 +78,8 @@ fn b23_unacknowledged_commit_goes_to_another_instance() {
     assert_eq!(resent, Some(vec![deliver(1)]));
 }
 
-#[test]
-fn b23_new_session_receives_only_the_first_deliveries_of_its_own_instance() {
+#[test] // Covers B23.
+fn new_session_receives_only_the_first_deliveries_of_its_own_instance() {
     let mut bench = with_two_instances();
     propose_hinted(&mut bench, &commit(&[1]), &[Some(VOTER)]);
     assert_eq!(
@@ -90,8 +90,8 @@ fn b23_new_session_receives_only_the_first_deliveries_of_its_own_instance() {
     assert_eq!(attach_instance(&mut bench, SessionId(21), VOTER), vec![resent]);
 }
 
-#[test]
-fn b23_abort_goes_to_the_voter_if_it_has_a_session() {
+#[test] // Covers B23.
+fn abort_goes_to_the_voter_if_it_has_a_session() {
     let mut bench = with_two_instances();
     let sent = propose_hinted(&mut bench, &abort_naming(1), &[Some(VOTER)]);
     assert_eq!(sent, vec![to_voter(rolled_back(branch(1))), aborted(1)]);
@@ -103,8 +103,8 @@ fn b23_abort_goes_to_the_voter_if_it_has_a_session() {
 }
 
 /// An abort by an operator or at the deadline lists no branches, and an unprepared shared branch never inquires.
-#[test]
-fn b23_proposal_after_an_abort_notifies_its_branches() {
+#[test] // Covers B23.
+fn proposal_after_an_abort_notifies_its_branches() {
     let mut bench = with_two_instances();
     bench.decide(1, &abort());
     let sent = propose_hinted(&mut bench, &abort_naming(1), &[Some(VOTER)]);

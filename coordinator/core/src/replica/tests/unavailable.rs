@@ -36,8 +36,8 @@ fn delivered(sent: &[OutgoingResponse]) -> Vec<Gtid> {
 
 /// B20: a database's window is full of a new leader's redeliveries. A new commit is sent once two of them are
 /// acknowledged. (Regression: it waited for all of them.)
-#[test]
-fn b20_new_commit_does_not_wait_behind_redeliveries() {
+#[test] // Covers B20.
+fn new_commit_does_not_wait_behind_redeliveries() {
     let (mut bench, out) = serving_on(log_with(2_000));
     let window = delivered(&out.responses);
     assert_eq!(window.len(), 1024);
@@ -56,8 +56,8 @@ fn b20_new_commit_does_not_wait_behind_redeliveries() {
 
 /// B20: a new leader serves immediately, regardless of its backlog. It resumes the newest commits first and
 /// the rest in batches. A commit that a request refers to is resumed out of order.
-#[test]
-fn b20_new_leader_resumes_the_backlog_in_batches() {
+#[test] // Covers B20.
+fn new_leader_resumes_the_backlog_in_batches() {
     let count = 2 * RESUME_BATCH_SIZE + 100;
     let (mut bench, out) = serving_on(log_with(count));
     let resumed = |bench: &ReplicaFixture| bench.replica.databases()[0].unacknowledged_count;
@@ -92,8 +92,8 @@ fn b20_new_leader_resumes_the_backlog_in_batches() {
 
 /// T13: the leader scans the commits below the watermark in batches. A database in none of them still
 /// receives the watermark. One with more than fit in the message does not.
-#[test]
-fn t13_watermark_is_sent_despite_a_large_backlog() {
+#[test] // Covers T13.
+fn watermark_is_sent_despite_a_large_backlog() {
     let mut records = log_with(10_000);
     let watermark = WALL.minus(600_000);
     let later = entry::encode(WALL, watermark, &[Command::Noop.encode()]);
@@ -117,8 +117,8 @@ fn t13_watermark_is_sent_despite_a_large_backlog() {
 }
 
 /// T14: an unfinished commit uses the memory, and so the capacity, of twenty finished ones.
-#[test]
-fn t14_unfinished_commit_counts_as_twenty_outcomes() {
+#[test] // Covers T14.
+fn unfinished_commit_counts_as_twenty_outcomes() {
     let mut bench = serving();
     bench.replica.config.limits.max_outcomes = 21;
     let decide = |bench: &mut ReplicaFixture, number| {
@@ -138,8 +138,8 @@ fn t14_unfinished_commit_counts_as_twenty_outcomes() {
 /// T10: expiry without a record is not a stable fact, since an operator may have moved the watermark back
 /// under another leader. Like "undecided", it needs a quorum round. (Regression: a deposed leader reported a
 /// new transaction as aborted.)
-#[test]
-fn t10_expiry_is_reported_after_a_quorum_round() {
+#[test] // Covers T10.
+fn expiry_is_reported_after_a_quorum_round() {
     let mut records = log(&[]);
     let later = entry::encode(WALL.plus(600_010), WALL.plus(10), &[Command::Noop.encode()]);
     records.push(accepted(3, ballot(1, 2), later));

@@ -49,8 +49,8 @@ fn lead_for(bench: &mut ReplicaFixture, own: Ballot, seconds: u64) {
     }
 }
 
-#[test]
-fn j9_log_version_is_raised_a_minute_after_all_members_support_it() {
+#[test] // Covers J9.
+fn log_version_is_raised_a_minute_after_all_members_support_it() {
     let mut bench = replica_with(NEWER);
     let own = bench.serve();
     bench.step(connect_with_version(2, NEWER));
@@ -79,8 +79,8 @@ fn j9_log_version_is_raised_a_minute_after_all_members_support_it() {
 }
 
 /// A new cluster needs no upgrade, so every command is available at once: `member lead` leaves an audit record.
-#[test]
-fn j9_a_new_cluster_starts_at_the_newest_version_and_audits_a_leader_transfer() {
+#[test] // Covers J9.
+fn a_new_cluster_starts_at_the_newest_version_and_audits_a_leader_transfer() {
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
     for peer in [2, 3] {
@@ -97,8 +97,8 @@ fn j9_a_new_cluster_starts_at_the_newest_version_and_audits_a_leader_transfer() 
     assert_eq!(records, ["ada transferred leadership to replica 1: why"]);
 }
 
-#[test]
-fn j9_newer_command_is_rejected_and_names_the_older_replica() {
+#[test] // Covers J9.
+fn newer_command_is_rejected_and_names_the_older_replica() {
     let mut bench = replica_with(NEWER);
     bench.serve();
     bench.step(connect_with_version(2, NEWER));
@@ -115,8 +115,8 @@ fn j9_newer_command_is_rejected_and_names_the_older_replica() {
 
 /// A8: a replica that cannot apply must not lead and must raise an alarm. The newer binary then runs on the
 /// same data directory.
-#[test]
-fn j9_older_binary_stops_at_the_upgrade_and_a_newer_one_continues() {
+#[test] // Covers J9.
+fn older_binary_stops_at_the_upgrade_and_a_newer_one_continues() {
     let values = vec![establish(1), raise(), establish(1)];
     let mut older = replica_with(OLDER);
     let out = older.receive(2, learn(1, values.clone()));
@@ -142,8 +142,8 @@ fn j9_older_binary_stops_at_the_upgrade_and_a_newer_one_continues() {
 }
 
 /// Otherwise it would request the snapshot forever.
-#[test]
-fn j9_older_binary_gets_too_old_instead_of_a_snapshot() {
+#[test] // Covers J9.
+fn older_binary_gets_too_old_instead_of_a_snapshot() {
     let mut bench = replica_with(NEWER);
     bench.replica.config.limits.max_retained_bytes = 0;
     bench.receive(2, learn(1, vec![establish(1), raise(), establish(1)]));
@@ -175,8 +175,8 @@ fn j9_older_binary_gets_too_old_instead_of_a_snapshot() {
     assert_eq!(bench.receive(2, next), StepOutput::default(), "once");
 }
 
-#[test]
-fn j9_a_replica_that_cannot_read_the_log_does_not_join() {
+#[test] // Covers J9.
+fn a_replica_that_cannot_read_the_log_does_not_join() {
     let mut bench = replica_with(NEWER);
     let own = bench.serve();
     for peer in [2, 3] {

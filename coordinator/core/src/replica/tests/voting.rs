@@ -100,8 +100,8 @@ pub(super) fn hosted() -> ReplicaFixture {
 
 /// T3: on a commit request, the leader sends `Prepare` to each branch's instance, in parallel. Nothing is
 /// logged before the last vote; one entry then commits the voted and the shared branches.
-#[test]
-fn t3_shared_branches_are_prepared_in_parallel_and_committed_in_one_entry() {
+#[test] // Covers T3.
+fn shared_branches_are_prepared_in_parallel_and_committed_in_one_entry() {
     let mut bench = hosted();
     let slots = bench.replica.status().decided_up_to;
     assert_eq!(
@@ -127,8 +127,8 @@ fn t3_shared_branches_are_prepared_in_parallel_and_committed_in_one_entry() {
 }
 
 /// T5, T15: a read-only vote is counted, not listed. An entirely read-only commit is logged with its count.
-#[test]
-fn t15_read_only_votes_are_counted() {
+#[test] // Covers T15.
+fn read_only_votes_are_counted() {
     let mut bench = hosted();
     bench.initiator(request(1, &[], &[2, 3]));
     bench.host(voting(2, Vote::ReadOnly));
@@ -143,8 +143,8 @@ fn t15_read_only_votes_are_counted() {
 
 /// T3, T6: one abort vote aborts immediately, through the log. The other branches are notified through their
 /// instances.
-#[test]
-fn t3_a_vote_to_abort_aborts_without_the_others() {
+#[test] // Covers T3.
+fn a_vote_to_abort_aborts_without_the_others() {
     let mut bench = hosted();
     bench.initiator(request(1, &[], &[2, 3]));
     let sent = bench.host(voting(2, abort_vote("counts differ")));
@@ -175,8 +175,8 @@ fn t3_a_vote_to_abort_aborts_without_the_others() {
 }
 
 /// B7, T9: an abort that is logged during vote collection wins, and the initiator receives it.
-#[test]
-fn b7_an_outcome_that_comes_first_wins_over_the_votes() {
+#[test] // Covers B7.
+fn an_outcome_that_comes_first_wins_over_the_votes() {
     let mut bench = hosted();
     bench.initiator(request(1, &[], &[2]));
     let sent = bench.decide(2, &abort());
@@ -207,8 +207,8 @@ fn retry_joins_the_pending_request_and_a_different_one_is_rejected() {
 }
 
 /// T7: a submitted commit request continues even if the initiator disconnects.
-#[test]
-fn t7_commit_continues_without_its_initiator() {
+#[test] // Covers T7.
+fn commit_continues_without_its_initiator() {
     let mut bench = hosted();
     bench.initiator(request(1, &[], &[2]));
     bench.step(ReplicaInput::SessionClosed(SESSION));

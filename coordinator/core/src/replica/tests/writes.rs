@@ -15,8 +15,8 @@ fn fail_with_an_accept(bench: &mut ReplicaFixture, kind: WriteFailure) -> StepOu
 }
 
 /// L9: a value that arrives with a write failure is not written, and nothing that depends on it is sent.
-#[test]
-fn l9_after_a_failed_write_nothing_is_acknowledged() {
+#[test] // Covers L9.
+fn after_a_failed_write_nothing_is_acknowledged() {
     let mut bench = ReplicaFixture::fresh(3);
     let out = fail_with_an_accept(&mut bench, WriteFailure::Broken);
     assert_eq!((out.batch, out.gated), (None, vec![]));
@@ -28,8 +28,8 @@ fn l9_after_a_failed_write_nothing_is_acknowledged() {
 /// A full disk is treated like a slow one: earlier values are written once there is space, so that memory and
 /// disk agree. Meanwhile the replica accepts nothing that needs space and sends nothing that depends on a
 /// write.
-#[test]
-fn l9_replica_resumes_after_a_full_disk() {
+#[test] // Covers L9.
+fn replica_resumes_after_a_full_disk() {
     let mut bench = ReplicaFixture::fresh(3);
     let out = fail_with_an_accept(&mut bench, WriteFailure::Full);
     let written = out.batch.expect("the batch waits for disk space").accepted;
@@ -52,8 +52,8 @@ fn l9_replica_resumes_after_a_full_disk() {
 }
 
 /// L10: the admission is persisted even while the disk is full, since metadata needs no extra space.
-#[test]
-fn l10_admission_is_persisted_despite_a_full_disk() {
+#[test] // Covers L10.
+fn admission_is_persisted_despite_a_full_disk() {
     let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
     let (text, kind) = ("no space".to_string(), WriteFailure::Full);
     bench.step(ReplicaInput::WriteFailed { text, kind });

@@ -122,8 +122,8 @@ impl LockFixture {
 }
 
 /// I1: tokens increase within one entry too, and after all state for a name was deleted.
-#[test]
-fn i1_fencing_tokens_always_increase() {
+#[test] // Covers I1.
+fn fencing_tokens_always_increase() {
     let mut log = LockFixture::new(3);
     let first = log.claim(claim(1, &["a"])).expect("free");
     log.release(1);
@@ -166,8 +166,8 @@ fn queued_claims_are_granted_in_fifo_order() {
 }
 
 /// I2: a queued claim whose lease expires leaves the queue and is not granted.
-#[test]
-fn i2_expired_lease_gets_no_lock() {
+#[test] // Covers I2.
+fn expired_lease_gets_no_lock() {
     let mut log = LockFixture::new(3);
     log.claim(claim(1, &["a"]));
     log.claim(claim(2, &["a"]));
@@ -182,8 +182,8 @@ fn i2_expired_lease_gets_no_lock() {
 }
 
 /// I3: an expiry for an earlier version of a lease has no effect.
-#[test]
-fn i3_expiry_of_a_stale_lease_version_has_no_effect() {
+#[test] // Covers I3.
+fn expiry_of_a_stale_lease_version_has_no_effect() {
     let mut log = LockFixture::new(1);
     let version = log.0.locks().version_of(lease(1)).expect("granted");
     log.change(LockCommand::Revoke(lease(1)));
@@ -196,8 +196,8 @@ fn i3_expiry_of_a_stale_lease_version_has_no_effect() {
 }
 
 /// I9: a claim retried after a lost response is queued once. I7: under another lease it is a different claim.
-#[test]
-fn i7_i9_retried_claim_is_queued_once_and_release_dequeues_it() {
+#[test] // Covers I7, I9.
+fn retried_claim_is_queued_once_and_release_dequeues_it() {
     let mut log = LockFixture::new(3);
     let token = log.claim(claim(1, &["a"]));
     assert_eq!(log.claim(claim(1, &["a"])), token);
@@ -214,8 +214,8 @@ fn i7_i9_retried_claim_is_queued_once_and_release_dequeues_it() {
 
 /// I12: with a lock delay, an expired holder's locks stay unavailable until the log ends the delay. Released
 /// locks do not.
-#[test]
-fn i12_lock_delay_blocks_the_locks_of_an_expired_holder() {
+#[test] // Covers I12.
+fn lock_delay_blocks_the_locks_of_an_expired_holder() {
     let mut log = LockFixture::new(2);
     log.grant(7, 500);
     let token = log.claim(claim(7, &["a"])).expect("free");
@@ -329,8 +329,8 @@ fn decision(applied: &[ApplyResult]) -> &Decision {
 }
 
 /// I14: regardless of the holder, the lock is not granted again until the transaction is fully delivered.
-#[test]
-fn i14_committed_transaction_pins_its_required_lock() {
+#[test] // Covers I14.
+fn committed_transaction_pins_its_required_lock() {
     let mut log = LockFixture::new(2);
     let token = log.claim(claim(1, &["a"])).expect("free");
     log.claim(claim(2, &["a"]));
@@ -448,8 +448,8 @@ fn election_value_is_bound_to_the_lock() {
 }
 
 /// I8: watchers miss no change across leader changes and reconnects.
-#[test]
-fn i8_watch_returns_all_changes_or_reports_compaction() {
+#[test] // Covers I8.
+fn watch_returns_all_changes_or_reports_compaction() {
     let mut log = LockFixture::new(0);
     let ApplyResult::Locks(LockServiceResponse::Put(first)) = log.change(LockCommand::Put(put("x", None)))
     else {
@@ -473,8 +473,8 @@ fn i8_watch_returns_all_changes_or_reports_compaction() {
 
 /// A20: a checkpoint can have valid checksums and an inconsistent state. Found by fuzzing: it was accepted, and the
 /// replica panicked when it used the lock table or a compressed record.
-#[test]
-fn a20_altered_checkpoint_is_rejected_or_usable() {
+#[test] // Covers A20.
+fn altered_checkpoint_is_rejected_or_usable() {
     let mut log = LockFixture::new(2);
     let token = log.claim(claim(1, &["a"])).expect("free");
     let value = Some(Bytes::from_static(b"holder"));

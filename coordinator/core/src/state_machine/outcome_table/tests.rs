@@ -284,8 +284,8 @@ fn many_unfinished_commits_in_one_bucket_are_listed_in_order() {
 }
 
 /// J9: the checkpoint encoding of a time bucket is pinned.
-#[test]
-fn j9_the_encoding_of_a_time_bucket_is_pinned() {
+#[test] // Covers J9.
+fn the_encoding_of_a_time_bucket_is_pinned() {
     /// Records 1 to 5. Only record 1 is unfinished.
     const GOLDEN: &str = "\
         0701100000000000e0710181010101010101010001010110000000000000200000000000000000010100017b0c0025000002\

@@ -21,8 +21,8 @@ fn reject(driver: &mut Driver, sequence: u64) -> String {
     attempt(driver, sequence, error(Rejected, 0))
 }
 
-#[test]
-fn t37_rejections_are_free_while_several_keys_fail_and_none_succeeds() {
+#[test] // Covers T37.
+fn rejections_are_free_while_several_keys_fail_and_none_succeeds() {
     let mut driver = warm();
     assert_eq!(reject(&mut driver, 1), "1 retried 3/3");
     assert_eq!(
@@ -48,8 +48,8 @@ fn t37_rejections_are_free_while_several_keys_fail_and_none_succeeds() {
     }
 }
 
-#[test]
-fn t37_timeouts_and_permanent_errors_count_during_an_outage() {
+#[test] // Covers T37.
+fn timeouts_and_permanent_errors_count_during_an_outage() {
     let mut driver = warm();
     assert_eq!(attempt(&mut driver, 1, error(Unavailable, 0)), "1 retried 2/3");
     assert_eq!(reject(&mut driver, 2), "2 retried 2/3");
@@ -60,8 +60,8 @@ fn t37_timeouts_and_permanent_errors_count_during_an_outage() {
     assert_eq!(attempt(&mut driver, 4, error(Permanent, 0)), "4 dead 3/3");
 }
 
-#[test]
-fn t37_dead_and_forgotten_messages_are_no_evidence_of_an_outage() {
+#[test] // Covers T37.
+fn dead_and_forgotten_messages_are_no_evidence_of_an_outage() {
     let mut driver = warm();
     reject(&mut driver, 1);
     attempt(&mut driver, 1, error(Permanent, 0));
@@ -96,8 +96,8 @@ fn wait_for_turn(driver: &mut Driver, sequence: u64) -> Duration {
     failure.retry_after.unwrap()
 }
 
-#[test]
-fn t37_last_attempt_waits_once_while_the_lease_is_offered() {
+#[test] // Covers T37.
+fn last_attempt_waits_once_while_the_lease_is_offered() {
     let mut driver = shareable();
     assert_eq!(wait_for_turn(&mut driver, 1), 5 * SECOND);
     let is_offered = |seconds| {
@@ -119,8 +119,8 @@ fn t37_last_attempt_waits_once_while_the_lease_is_offered() {
     );
 }
 
-#[test]
-fn t37_turns_that_are_taken_are_spaced_out() {
+#[test] // Covers T37.
+fn turns_that_are_taken_are_spaced_out() {
     let mut driver = shareable();
     wait_for_turn(&mut driver, 1);
     driver.relay.on_assigned(driver.now, Partitions::NONE);

@@ -32,8 +32,8 @@ fn deny(driver: &mut Driver, query: CompletionQuery, has_coordinator: bool) {
     driver.relay.on_completion(driver.now, query, &Err(incomplete));
 }
 
-#[test]
-fn t38_key_waits_for_its_transactions_and_other_keys_continue() {
+#[test] // Covers T38.
+fn key_waits_for_its_transactions_and_other_keys_continue() {
     let mut driver = warm();
     driver.read(vec![
         published_by(1, message(1, "a")),
@@ -53,8 +53,8 @@ fn t38_key_waits_for_its_transactions_and_other_keys_continue() {
     assert_eq!(driver.runs(), [[3, 4]]);
 }
 
-#[test]
-fn t38_message_of_an_incomplete_transaction_is_postponed_until_it_completes() {
+#[test] // Covers T38.
+fn message_of_an_incomplete_transaction_is_postponed_until_it_completes() {
     let mut driver = warm();
     driver.read(vec![
         message(1, "a"),
@@ -87,8 +87,8 @@ fn t38_message_of_an_incomplete_transaction_is_postponed_until_it_completes() {
     assert_eq!(write(&mut driver), postponed("", 0));
 }
 
-#[test]
-fn t38_probe_that_waits_spends_no_attempt() {
+#[test] // Covers T38.
+fn probe_that_waits_spends_no_attempt() {
     let mut driver = Driver::started(RelayOptions::default());
     driver.read(vec![published_by(1, message(1, "a"))]);
     queries(&mut driver);
@@ -101,8 +101,8 @@ fn t38_probe_that_waits_spends_no_attempt() {
     );
 }
 
-#[test]
-fn t38_confirms_do_not_wait() {
+#[test] // Covers T38.
+fn confirms_do_not_wait() {
     let mut driver = Driver::warm(RelayOptions {
         awaits_completion: false,
         ..RelayOptions::default()

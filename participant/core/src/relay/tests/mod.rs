@@ -150,8 +150,8 @@ fn messages_of_a_key_form_one_run_and_messages_without_a_key_go_alone() {
     assert_eq!(driver.runs(), [[5]]);
 }
 
-#[test]
-fn h4_h10_key_has_one_run_in_flight_whose_length_follows_the_sink_speed() {
+#[test] // Covers H4, H10.
+fn key_has_one_run_in_flight_whose_length_follows_the_sink_speed() {
     let mut driver = warm();
     driver.read(messages(&["a"; 100]));
     for (run, seconds) in [(1..=16, 0), (17..=48, 8), (49..=52, 0), (53..=60, 0)] {
@@ -161,8 +161,8 @@ fn h4_h10_key_has_one_run_in_flight_whose_length_follows_the_sink_speed() {
     }
 }
 
-#[test]
-fn h6_only_the_delivered_prefix_of_a_run_is_deleted() {
+#[test] // Covers H6.
+fn only_the_delivered_prefix_of_a_run_is_deleted() {
     for (result, expected) in [
         (Ok(()), "1 delivered, 2 delivered, 3 delivered"),
         (error(Rejected, 0), "1 retried 1/1"),
@@ -181,8 +181,8 @@ fn h6_only_the_delivered_prefix_of_a_run_is_deleted() {
     }
 }
 
-#[test]
-fn h9_only_rejections_count_towards_a_dead_letter() {
+#[test] // Covers H9.
+fn only_rejections_count_towards_a_dead_letter() {
     for (failed_count, kind, expected) in [
         (18, Rejected, "1 retried 19/19"),
         (19, Rejected, "1 dead 20/20"),
@@ -201,8 +201,8 @@ fn h9_only_rejections_count_towards_a_dead_letter() {
     }
 }
 
-#[test]
-fn h9_slow_key_is_excluded_from_reads_instead_of_awaited() {
+#[test] // Covers H9.
+fn slow_key_is_excluded_from_reads_instead_of_awaited() {
     let mut driver = warm();
     driver.read(messages(&["slow", "", "fast"]));
     let read_at = driver.now;
@@ -244,8 +244,8 @@ fn slow_read_past_a_busy_key_delays_only_further_reads_past_it() {
     assert_eq!(driver.now, read_at);
 }
 
-#[test]
-fn h10_messages_that_were_read_ahead_are_sent_only_if_the_round_before_has_succeeded() {
+#[test] // Covers H10.
+fn messages_that_were_read_ahead_are_sent_only_if_the_round_before_has_succeeded() {
     for (result, expected) in [
         (Ok(()), vec![vec![3]]),
         (error(Rejected, 1), vec![]),
@@ -283,8 +283,8 @@ fn failed_write_is_repeated_after_a_backoff_and_before_any_read() {
     assert_eq!(driver.write_results(), "1 delivered, 2 retried 1/1");
 }
 
-#[test]
-fn h15_nothing_is_read_for_an_unavailable_sink_until_a_check_succeeds() {
+#[test] // Covers H15.
+fn nothing_is_read_for_an_unavailable_sink_until_a_check_succeeds() {
     let mut driver = warm();
     driver.read(messages(&["a"]));
     driver.runs();
@@ -300,8 +300,8 @@ fn h15_nothing_is_read_for_an_unavailable_sink_until_a_check_succeeds() {
     assert_eq!(driver.read(vec![]).max_count, MAX_READ_COUNT);
 }
 
-#[test]
-fn h9_probe_is_recorded_as_failed_before_it_is_sent() {
+#[test] // Covers H9.
+fn probe_is_recorded_as_failed_before_it_is_sent() {
     let mut driver = Driver::started(RelayOptions::default());
     assert_eq!(driver.read(messages(&["a"])).max_count, 1);
     assert!(driver.runs().is_empty());
@@ -314,8 +314,8 @@ fn h9_probe_is_recorded_as_failed_before_it_is_sent() {
 }
 
 /// Otherwise a consumer that takes longer to restart than the backoff would always receive the same message first.
-#[test]
-fn h9_backoff_of_an_interrupted_probe_restarts_when_the_sink_has_recovered() {
+#[test] // Covers H9.
+fn backoff_of_an_interrupted_probe_restarts_when_the_sink_has_recovered() {
     let mut driver = Driver::started(RelayOptions::default());
     driver.read(messages(&["a"]));
     assert_eq!(driver.write_results(), "1 retried 1/1");
@@ -348,8 +348,8 @@ fn interruption_drops_unsent_messages_and_a_read_in_progress() {
     assert_eq!(driver.read(vec![]).max_count, 1);
 }
 
-#[test]
-fn a20_reads_stop_while_the_buffer_is_full() {
+#[test] // Covers A20.
+fn reads_stop_while_the_buffer_is_full() {
     let mut large = message(1, "a");
     large.delivery.body = vec![0; MAX_BUFFERED_BYTES].into();
     let full_read = |key| {
@@ -438,8 +438,8 @@ fn relay_all(sink: impl Fn(&[u64], u64) -> Option<Result<(), SendError>>) -> (Ve
     )
 }
 
-#[test]
-fn h9_only_the_poison_message_is_dead_lettered() {
+#[test] // Covers H9.
+fn only_the_poison_message_is_dead_lettered() {
     let (rejected, elapsed) = relay_all(|_, id| Some(if id == 30 { error(Rejected, 0) } else { Ok(()) }));
     assert_eq!(rejected, [30]);
     assert!(
@@ -509,8 +509,8 @@ fn slow_run_is_reserved_while_the_lease_is_offered_or_lost() {
     assert!(driver.relay.is_drained());
 }
 
-#[test]
-fn h9_reservation_does_not_hide_an_interrupted_message_from_the_probe() {
+#[test] // Covers H9.
+fn reservation_does_not_hide_an_interrupted_message_from_the_probe() {
     let mut driver = Driver::warm(RelayOptions {
         reserves_runs: true,
         ..RelayOptions::default()
@@ -562,8 +562,8 @@ fn read_that_began_before_a_handover_is_discarded() {
     assert!(driver.relay.is_drained());
 }
 
-#[test]
-fn h9_probe_that_is_handed_over_before_it_is_sent_has_no_attempt() {
+#[test] // Covers H9.
+fn probe_that_is_handed_over_before_it_is_sent_has_no_attempt() {
     let probing = || {
         let mut driver = Driver::started(RelayOptions::default());
         driver.read(vec![with_failures(message(1, "a"), 2)]);

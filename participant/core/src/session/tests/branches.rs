@@ -203,8 +203,8 @@ fn awaiting_two_branches_during_a_listing() -> (Session, BranchId) {
 }
 
 /// The finished branch used to be adopted again, and the commit then waited a second for its inquiry.
-#[test]
-fn t16_outdated_listing_does_not_delay_a_commit() {
+#[test] // Covers T16.
+fn outdated_listing_does_not_delay_a_commit() {
     let (mut session, second) = awaiting_two_branches_during_a_listing();
     session.step(at(2_001), committed_in_database(branch(1)));
     assert_eq!(session.step(at(2_002), list(vec![listed(1)])), vec![]);
@@ -212,8 +212,8 @@ fn t16_outdated_listing_does_not_delay_a_commit() {
     assert_eq!(effects[0], reply(7, CallerReply::Delivered));
 }
 
-#[test]
-fn t16_branch_of_another_process_inquires_at_once_if_a_commit_waits_for_it() {
+#[test] // Covers T16.
+fn branch_of_another_process_inquires_at_once_if_a_commit_waits_for_it() {
     let (mut session, _) = awaiting_two_branches_during_a_listing();
     let mut foreign = listed(1);
     foreign.context.branch.call = CallId(98);
@@ -351,8 +351,8 @@ fn commit_is_applied_after_a_delivery_or_an_inquiry() {
 
 /// B11: a duplicate delivery is ignored while the first is being applied; a later one is acknowledged from
 /// the proof of commit.
-#[test]
-fn b11_duplicate_deliveries_collapse_and_later_ones_are_acknowledged_again() {
+#[test] // Covers B11.
+fn duplicate_deliveries_collapse_and_later_ones_are_acknowledged_again() {
     let mut session = serving();
     assert_eq!(
         session.step(at(1), deliver(1, 1, Outcome::Committed)),
@@ -416,8 +416,8 @@ fn failed_finish_is_retried_without_blocking_others() {
 /// T8, C5, C11: "unknown" for a branch that must commit never leads to an acknowledgement or a rollback. It
 /// becomes a hazard only after the timeout and two listings without the branch, and is retried even then,
 /// whenever it is redelivered.
-#[test]
-fn c5_c11_unknown_is_a_hazard_only_when_it_is_certain() {
+#[test] // Covers C5, C11.
+fn unknown_is_a_hazard_only_when_it_is_certain() {
     let mut session = serving();
     session.step(at(1), deliver(1, 1, Outcome::Committed));
     assert_eq!(session.step(at(2), unknown()), vec![]);
@@ -479,8 +479,8 @@ fn c5_c11_unknown_is_a_hazard_only_when_it_is_certain() {
 }
 
 /// T8: however many branches another service makes up, few are tracked, and real ones are adopted.
-#[test]
-fn t8_made_up_branches_leave_room_for_listed_ones() {
+#[test] // Covers T8.
+fn made_up_branches_leave_room_for_listed_ones() {
     let mut session = serving();
     for call in 0..70_000 {
         let branch = gtid(9).branch(CallId(call), ExecutionId(0));
@@ -524,8 +524,8 @@ fn with_hazard(has_prepared: bool) -> Session {
 }
 
 /// T8: a branch that reappears holds locks, so it does not wait for the slow redelivery.
-#[test]
-fn t8_hazard_is_committed_as_soon_as_it_is_listed() {
+#[test] // Covers T8.
+fn hazard_is_committed_as_soon_as_it_is_listed() {
     for has_prepared in [false, true] {
         let mut session = with_hazard(has_prepared);
         assert_eq!(
@@ -536,8 +536,8 @@ fn t8_hazard_is_committed_as_soon_as_it_is_listed() {
 }
 
 /// T8: once an operator has settled a delivery, the leader stops repeating it.
-#[test]
-fn t8_hazard_is_not_retried_without_a_redelivery() {
+#[test] // Covers T8.
+fn hazard_is_not_retried_without_a_redelivery() {
     for has_prepared in [false, true] {
         let mut session = with_hazard(has_prepared);
         assert_eq!(effects_until(&mut session, 700_000), vec![]);
@@ -696,8 +696,8 @@ fn branches_listed_at_startup_inquire_immediately() {
 }
 
 /// T11, C10: the session does not inquire about another coordinator's branch.
-#[test]
-fn c10_listed_branch_of_another_cluster_is_ignored() {
+#[test] // Covers C10.
+fn listed_branch_of_another_cluster_is_ignored() {
     let mut session = serving();
     let mut foreign = listed(1);
     foreign.context.cluster_id = ClusterId([9; 16]);
@@ -898,8 +898,8 @@ fn failed_listing_is_retried() {
 }
 
 /// E4: MariaDB's list of prepared branches has no timestamps.
-#[test]
-fn e4_branch_age_falls_back_to_transaction_age() {
+#[test] // Covers E4.
+fn branch_age_falls_back_to_transaction_age() {
     let mut session = serving();
     let without_time = InDoubtBranch {
         prepared_at: None,
@@ -915,8 +915,8 @@ fn e4_branch_age_falls_back_to_transaction_age() {
 }
 
 /// D2: an in-doubt branch blocks other work, so a warning is logged, but not on every listing.
-#[test]
-fn d2_long_in_doubt_warning_is_logged_once_a_minute() {
+#[test] // Covers D2.
+fn long_in_doubt_warning_is_logged_once_a_minute() {
     let mut session = serving();
     // The branches were prepared five seconds before the start.
     let mut notices_at = |ms| {
@@ -942,8 +942,8 @@ fn d2_long_in_doubt_warning_is_logged_once_a_minute() {
 
 /// T13: commit markers are deleted by the coordinator's watermark, never by age. The watermark lists the
 /// commits still to be delivered. A watermark for a database that this process does not serve is ignored.
-#[test]
-fn t13_watermark_is_routed_to_its_database() {
+#[test] // Covers T13.
+fn watermark_is_routed_to_its_database() {
     let mut session = serving();
     let watermark = |resource| {
         let response = SessionResponse::Watermark {
@@ -1004,8 +1004,8 @@ fn lost_outcomes_are_proven_by_committed_branches() {
     );
 }
 
-#[test]
-fn t8_shutdown_waits_until_its_own_branches_are_finished() {
+#[test] // Covers T8.
+fn shutdown_waits_until_its_own_branches_are_finished() {
     let mut session = serving();
     session.step(at(1), SessionInput::Started { branch: branch(1) });
     session.step(at(1), SessionInput::Drain);
@@ -1021,8 +1021,8 @@ fn t8_shutdown_waits_until_its_own_branches_are_finished() {
     assert!(session.is_drained());
 }
 
-#[test]
-fn b20_shutdown_neither_waits_for_nor_reports_foreign_or_missing_branches() {
+#[test] // Covers B20.
+fn shutdown_neither_waits_for_nor_reports_foreign_or_missing_branches() {
     let mut session = serving();
     let foreign = InDoubtBranch {
         context: context(2),

@@ -16,8 +16,8 @@ fn denied(connection: u64, request: u64) -> SessionInput {
 }
 
 /// T20: the owner of one of two databases changes, and is later changed back.
-#[test]
-fn t20_denied_database_keeps_its_branches_and_does_not_affect_others() {
+#[test] // Covers T20.
+fn denied_database_keeps_its_branches_and_does_not_affect_others() {
     let mut session = serving();
     let offer = |request, resources: &[ResourceId]| offer(request, Some(CLUSTER_ID), resources);
     let accept = |connection, request| received(connection, attached(request, CLUSTER_ID, 0));
@@ -73,8 +73,8 @@ fn t20_denied_database_keeps_its_branches_and_does_not_affect_others() {
 }
 
 /// T7: a denial says nothing about an earlier send, which may have been decided.
-#[test]
-fn t7_denied_commit_is_in_doubt_after_an_earlier_send() {
+#[test] // Covers T7.
+fn denied_commit_is_in_doubt_after_an_earlier_send() {
     let mut session = serving();
     submit(&mut session, at(1), 7, decide(1));
     let failed = |error| reply(7, CallerReply::Failed(error));

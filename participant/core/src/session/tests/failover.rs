@@ -120,8 +120,8 @@ fn probes_leave_the_stream_to_a_slow_leader_open() {
 }
 
 /// L12: `b` may be dead too, or another address of the silent leader.
-#[test]
-fn l12_silent_probe_does_not_delay_the_next_one() {
+#[test] // Covers L12.
+fn silent_probe_does_not_delay_the_next_one() {
     let mut session = probing();
     assert_eq!(effects_until(&mut session, 300), vec![probe(3, "http://c:1", 5)]);
     let effects = session.step(at(340), received(3, attached(5, CLUSTER_ID, 0)));
@@ -131,8 +131,8 @@ fn l12_silent_probe_does_not_delay_the_next_one() {
     );
 }
 
-#[test]
-fn l12_hint_names_the_silent_leader_also_if_the_addresses_have_no_scheme() {
+#[test] // Covers L12.
+fn hint_names_the_silent_leader_also_if_the_addresses_have_no_scheme() {
     let addresses = ["a:1", "b:1", "c:1"].map(String::from);
     let mut session = Session::new(SessionConfig::new(addresses.to_vec()), INSTANCE, 42);
     session.step(at(0), SessionInput::Tick);

@@ -85,8 +85,8 @@ fn verifying() -> (Session, Inspection) {
     (session, verify)
 }
 
-#[test]
-fn t34_outcomes_and_pruning_wait_for_the_inspection() {
+#[test] // Covers T34.
+fn outcomes_and_pruning_wait_for_the_inspection() {
     let (mut session, verify) = verifying();
     assert_eq!(session.step(at(3), commit(1)), []);
     let watermark = SessionResponse::Watermark {
@@ -104,8 +104,8 @@ fn t34_outcomes_and_pruning_wait_for_the_inspection() {
     );
 }
 
-#[test]
-fn t34_witness_and_result_from_before_a_change_of_the_server_do_not_count() {
+#[test] // Covers T34.
+fn witness_and_result_from_before_a_change_of_the_server_do_not_count() {
     let (mut session, verify) = verifying();
     session.step(at(3), seen(ServerId(8)));
     assert_eq!(session.step(at(3), seen(ServerId(9))), []);
@@ -121,8 +121,8 @@ fn t34_witness_and_result_from_before_a_change_of_the_server_do_not_count() {
     assert_eq!(session.clearance(RESOURCE), None);
 }
 
-#[test]
-fn t34_held_branch_follows_only_a_verdict() {
+#[test] // Covers T34.
+fn held_branch_follows_only_a_verdict() {
     let (mut session, verify) = verifying();
     session.step(at(3), commit(1));
     session.step(at(3), commit(6));
@@ -175,8 +175,8 @@ fn t34_held_branch_follows_only_a_verdict() {
     assert_eq!(session.clearance(resource).unwrap().loss, None);
 }
 
-#[test]
-fn t35_commit_that_a_rollback_finds_is_reported_to_a_leader() {
+#[test] // Covers T35.
+fn commit_that_a_rollback_finds_is_reported_to_a_leader() {
     let mut session = serving();
     session.step(
         at(1),
@@ -203,8 +203,8 @@ fn t35_commit_that_a_rollback_finds_is_reported_to_a_leader() {
     assert_eq!(session.queue_sizes().branch_count, 0);
 }
 
-#[test]
-fn t6_session_asks_until_the_lost_range_has_an_end() {
+#[test] // Covers T6.
+fn session_asks_until_the_lost_range_has_an_end() {
     let mut session = session();
     session.step(at(0), SessionInput::Tick);
     session.step(at(0), opened(1));

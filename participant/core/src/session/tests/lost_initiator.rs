@@ -31,8 +31,8 @@ fn inquiry(number: u8) -> SessionEffect {
     })
 }
 
-#[test]
-fn t17_prepared_branches_of_a_lost_initiator_inquire_and_unprepared_ones_are_cancelled() {
+#[test] // Covers T17.
+fn prepared_branches_of_a_lost_initiator_inquire_and_unprepared_ones_are_cancelled() {
     let mut session = serving();
     for number in 1..=4 {
         let branch = branch(number);
@@ -50,8 +50,8 @@ fn t17_prepared_branches_of_a_lost_initiator_inquire_and_unprepared_ones_are_can
     assert_eq!(session.step(at(11), initiator_lost(3, &[])), [cancel]);
 }
 
-#[test]
-fn t17_branches_that_a_lost_initiator_left_in_a_shared_database_inquire_at_once() {
+#[test] // Covers T17.
+fn branches_that_a_lost_initiator_left_in_a_shared_database_inquire_at_once() {
     let mut session = serving();
     assert_eq!(
         session.step(at(10), initiator_lost(1, &[RESOURCE])),
@@ -71,8 +71,8 @@ fn t17_branches_that_a_lost_initiator_left_in_a_shared_database_inquire_at_once(
     assert_eq!(session.step(at(11), listed), [inquiry(1)]);
 }
 
-#[test]
-fn t17_listing_for_a_lost_initiator_is_never_left_to_another_process() {
+#[test] // Covers T17.
+fn listing_for_a_lost_initiator_is_never_left_to_another_process() {
     let mut session = serving();
     let list = |is_routine| {
         [SessionEffect::List {

@@ -500,8 +500,8 @@ fn attach_timeout_closes_the_connection() {
     );
 }
 
-#[test]
-fn l11_attach_timeout_grows_up_to_a_cap_and_decays() {
+#[test] // Covers L11.
+fn attach_timeout_grows_up_to_a_cap_and_decays() {
     let mut session = session();
     let (mut connection, mut connected_at, mut timeouts_s) = (0, 0, Vec::new());
     for (at_ms, effect) in run_until(&mut session, 30_000) {

@@ -177,8 +177,8 @@ impl CurrentStream {
 /// The same seed and inputs produce the same outputs. T8: an acknowledgement is sent only in the step in
 /// which the commit is proven. Each branch has at most one finish in flight. T1: a request id always has the
 /// same content.
-#[test]
-fn t8_no_order_of_events_breaks_an_invariant() {
+#[test] // Covers T8.
+fn no_order_of_events_breaks_an_invariant() {
     let event = (0..400u64, input(), prop::bool::weighted(0.85));
     let cases = (prop::collection::vec(event, 1..200), any::<u64>());
     let coverage = core::cell::RefCell::new(SessionCoverage::default());

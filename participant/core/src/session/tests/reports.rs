@@ -62,8 +62,8 @@ fn deliveries_are_reported_in_one_request_after_an_interval_or_at_the_shutdown()
     }
 }
 
-#[test]
-fn t6_cancelled_step_inquires_after_its_deadline_until_there_is_an_outcome() {
+#[test] // Covers T6.
+fn cancelled_step_inquires_after_its_deadline_until_there_is_an_outcome() {
     let mut session = serving();
     let branch = gtid(1).placeholder_branch();
     assert_eq!(sent(&mut session, 10, cancelled(1)), []);

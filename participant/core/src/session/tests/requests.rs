@@ -83,8 +83,8 @@ fn request_is_resent_to_the_next_leader() {
 }
 
 /// T7: a proposal that was sent without a response is in doubt. One that was never sent is not.
-#[test]
-fn t7_only_a_sent_proposal_is_in_doubt() {
+#[test] // Covers T7.
+fn only_a_sent_proposal_is_in_doubt() {
     let mut was_sent = serving();
     submit(&mut was_sent, at(1), 7, decide(1));
     lose(&mut was_sent, at(2), 1);
@@ -137,8 +137,8 @@ fn rejection_after_a_lost_send_is_inconclusive() {
 
 /// T7, B13: a leader that steps down rejects its in-flight requests as "not leader", but the next leader may
 /// still log them, so they are in doubt.
-#[test]
-fn b13_request_rejected_by_a_deposed_leader_is_in_doubt() {
+#[test] // Covers B13.
+fn request_rejected_by_a_deposed_leader_is_in_doubt() {
     let mut session = serving();
     submit(&mut session, at(1), 7, decide(1));
     assert_eq!(
@@ -333,8 +333,8 @@ fn close_completes_every_pending_request() {
 }
 
 /// T3: a commit with shared branches is resent unchanged and may take longer than the response timeout.
-#[test]
-fn t3_commit_with_shared_branches_is_resent_to_a_new_leader() {
+#[test] // Covers T3.
+fn commit_with_shared_branches_is_resent_to_a_new_leader() {
     let mut session = session();
     session.step(at(0), SessionInput::Tick);
     assert_eq!(open_and_attach(&mut session, at(1), 1), vec![]);

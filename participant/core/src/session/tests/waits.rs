@@ -18,8 +18,8 @@ fn report(blocker: Option<u8>) -> WaitReport {
     }
 }
 
-#[test]
-fn t28_wait_is_reported_when_it_changes_and_before_it_expires() {
+#[test] // Covers T28.
+fn wait_is_reported_when_it_changes_and_before_it_expires() {
     let mut session = serving();
     for (ms, blocker, is_sent) in [
         (10, None, false),
@@ -36,8 +36,8 @@ fn t28_wait_is_reported_when_it_changes_and_before_it_expires() {
     }
 }
 
-#[test]
-fn t28_victim_is_spared_if_its_wait_has_ended_since_the_report() {
+#[test] // Covers T28.
+fn victim_is_spared_if_its_wait_has_ended_since_the_report() {
     let branch = branch(1);
     let cycle = Cycle(vec![CycleWait {
         target: WaitTarget::Database(RESOURCE.into(), WaitKind::Lock),

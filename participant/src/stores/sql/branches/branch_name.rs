@@ -80,8 +80,8 @@ mod tests {
     use super::*;
 
     /// D6, E3, E6: the name is embedded in SQL statements and encodes the whole branch context.
-    #[test]
-    fn d6_e3_e6_name_encodes_the_whole_branch_context() {
+    #[test] // Covers D6, E3, E6.
+    fn name_encodes_the_whole_branch_context() {
         let resource = ResourceId([0xab; 16]);
         let cluster_id = ClusterId([7; 16]);
         let context = BranchContext {

@@ -16,8 +16,8 @@ fn message() -> Message {
     Message::new(TOPIC, "").key("key")
 }
 
-#[tokio::test]
-async fn h4_publishing_under_autocommit_is_atomic_or_rejected() -> Result<(), BoxError> {
+#[tokio::test] // Covers H4.
+async fn publishing_under_autocommit_is_atomic_or_rejected() -> Result<(), BoxError> {
     let (orders, outbox, owner_url) = open().await;
     let mut connection = connect(&owner_url).await;
     let routines = format!(

@@ -12,8 +12,8 @@ use crate::messages::{BILLING, TOPIC, eventually_eq, serve, wait_until_empty};
 /// T13: the new primary reuses the sequence numbers of the messages that it never received. Its own messages are
 /// delivered nevertheless. In one database the lost messages have been applied by the time of the promotion, and in the
 /// other they are still in flight, so their relay then tries to delete them from the new primary.
-#[tokio::test]
-async fn t13_h18_no_committed_message_is_lost_after_failover_to_a_lagging_standby() {
+#[tokio::test] // Covers T13, H18.
+async fn no_committed_message_is_lost_after_failover_to_a_lagging_standby() {
     let primary = PrivateServer::postgres().unwrap();
     let databases = [Database::on(&primary).await, Database::on(&primary).await];
     let standby = primary.start_standby().unwrap();

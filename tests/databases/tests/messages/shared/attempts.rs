@@ -14,8 +14,8 @@ use crate::messages::{
 };
 
 /// The handler's error is an ordinary one, and arrives over gRPC.
-#[tokio::test]
-async fn t37_outage_behind_a_handler_makes_no_dead_letters_but_timeouts_do() {
+#[tokio::test] // Covers T37.
+async fn outage_behind_a_handler_makes_no_dead_letters_but_timeouts_do() {
     let (orders, billing) = (Database::new().await, Database::new().await);
     let is_up = Arc::new(AtomicBool::new(false));
     let flag = is_up.clone();
@@ -63,8 +63,8 @@ async fn t37_outage_behind_a_handler_makes_no_dead_letters_but_timeouts_do() {
 }
 
 /// The old version holds the lease, and stays healthy because it understands the other messages.
-#[tokio::test]
-async fn t37_new_version_gets_its_turn_before_a_message_dies() {
+#[tokio::test] // Covers T37.
+async fn new_version_gets_its_turn_before_a_message_dies() {
     let orders = Database::new().await;
     let old = Inbox::builder(&orders.store, BILLING).handle(TOPIC, async |message, mut tx| {
         match message.body == "new" {

@@ -32,8 +32,8 @@ fn in_state(state: MessageState) -> MessageFilter {
 
 /// H1, H2, H3, H4: both local transactions and branches can publish. An in-doubt branch blocks only its own key, and
 /// its messages are sent when it commits. Each message is applied exactly once, and no row remains in the outbox.
-#[tokio::test]
-async fn h2_messages_follow_their_transactions() {
+#[tokio::test] // Covers H2.
+async fn messages_follow_their_transactions() {
     let (orders, billing, address) = orders_and_billing().await;
     let service = Instance::start(&orders.url, billing_at(&address)).await;
     service.send("a", "1").await;
@@ -63,8 +63,8 @@ async fn h2_messages_follow_their_transactions() {
 }
 
 /// G1: a batch handler gets several messages at once, and each of them is recorded as applied.
-#[tokio::test]
-async fn g1_batch_handler_applies_each_message_once() {
+#[tokio::test] // Covers G1.
+async fn batch_handler_applies_each_message_once() {
     let billing = Database::new().await;
     let max_len = Arc::new(AtomicU64::new(0));
     let observed = max_len.clone();
@@ -105,8 +105,8 @@ async fn g1_batch_handler_applies_each_message_once() {
 }
 
 /// H9, H14, J7: an operator requeues, discards and cancels messages, and removes a consumer.
-#[tokio::test]
-async fn h9_operators_requeue_discard_cancel_and_unsubscribe() {
+#[tokio::test] // Covers H9.
+async fn operators_requeue_discard_cancel_and_unsubscribe() {
     let (orders, billing) = (Database::new().await, Database::new().await);
     let is_repaired = Arc::new(AtomicBool::new(false));
     let repaired = is_repaired.clone();
@@ -183,8 +183,8 @@ async fn h9_operators_requeue_discard_cancel_and_unsubscribe() {
 
 /// H9: a few deadlocks in a handler's own statement do not count as failed attempts. A statement timeout does, because it
 /// may never go away.
-#[tokio::test]
-async fn h9_a_statement_timeout_makes_a_dead_letter_and_a_deadlock_does_not() {
+#[tokio::test] // Covers H9.
+async fn a_statement_timeout_makes_a_dead_letter_and_a_deadlock_does_not() {
     let (orders, billing) = (Database::new().await, Database::new().await);
     let inbox = Inbox::builder(&billing.store, BILLING).handle(TOPIC, async |delivery, mut tx| {
         append(&delivery, &mut tx).await?;
@@ -216,8 +216,8 @@ async fn h9_a_statement_timeout_makes_a_dead_letter_and_a_deadlock_does_not() {
 }
 
 /// H9: also if the handler converts the driver's error to the library's.
-#[tokio::test]
-async fn h9_unexpected_query_result_is_not_an_outage() {
+#[tokio::test] // Covers H9.
+async fn unexpected_query_result_is_not_an_outage() {
     let mut connection = connect(SERVER.url()).await;
     for select in ["SELECT 1 WHERE FALSE", "SELECT 'text'"] {
         let query = sqlx::query_scalar::<_, i64>(select);
@@ -233,8 +233,8 @@ async fn h9_unexpected_query_result_is_not_an_outage() {
 }
 
 /// H9, T37: sqlx reports too many parameters like a broken connection, but that is the handler's fault.
-#[tokio::test]
-async fn h9_retryable_errors_cost_no_attempt_however_often_they_recur() {
+#[tokio::test] // Covers H9.
+async fn retryable_errors_cost_no_attempt_however_often_they_recur() {
     let (orders, billing) = (Database::new().await, Database::new().await);
     let inbox = Inbox::builder(&billing.store, BILLING).handle(TOPIC, async |delivery, mut tx| {
         match &delivery.key[..] {
@@ -268,8 +268,8 @@ async fn h9_retryable_errors_cost_no_attempt_however_often_they_recur() {
 }
 
 /// H9: 12 topics have more messages than there are connections, and no handler of theirs returns.
-#[tokio::test]
-async fn h9_hung_topics_leave_connections_for_a_healthy_one() {
+#[tokio::test] // Covers H9.
+async fn hung_topics_leave_connections_for_a_healthy_one() {
     let (billing, topics) = (
         Database::new().await,
         Vec::from_iter((0..12).map(|topic| topic.to_string())),
@@ -295,8 +295,8 @@ async fn h9_hung_topics_leave_connections_for_a_healthy_one() {
 }
 
 /// H1: fast handlers share a local transaction. Even if one of them ends it, every message is applied exactly once.
-#[tokio::test]
-async fn h1_a_handler_that_ends_its_transaction_harms_no_other_message() {
+#[tokio::test] // Covers H1.
+async fn a_handler_that_ends_its_transaction_harms_no_other_message() {
     const COUNT: usize = 60;
     let (orders, billing) = (Database::new().await, Database::new().await);
     let inbox = Inbox::builder(&billing.store, BILLING).handle(TOPIC, async |delivery, mut tx| {
@@ -346,8 +346,8 @@ async fn h1_a_handler_that_ends_its_transaction_harms_no_other_message() {
 }
 
 /// A nested transaction that is rolled back leaves its savepoint, and sqlx gives the next one the same name.
-#[tokio::test]
-async fn t23_a_dropped_nested_commit_undoes_no_other_message() {
+#[tokio::test] // Covers T23.
+async fn a_dropped_nested_commit_undoes_no_other_message() {
     let billing = Database::new().await;
     let inbox = Inbox::builder(&billing.store, BILLING).handle(TOPIC, async |delivery, mut tx| {
         if delivery.id.ends_with('9') && delivery.attempt == 1 {
@@ -368,8 +368,8 @@ async fn t23_a_dropped_nested_commit_undoes_no_other_message() {
     assert_eq!(billing.count("effects").await, 100);
 }
 
-#[tokio::test]
-async fn t23_a_dropped_nested_commit_undoes_no_write_of_its_own_handler() {
+#[tokio::test] // Covers T23.
+async fn a_dropped_nested_commit_undoes_no_write_of_its_own_handler() {
     let billing = Database::new().await;
     let inbox = Inbox::builder(&billing.store, BILLING).handle(TOPIC, async |delivery, mut tx| {
         tx.begin().await?.rollback().await?;
@@ -391,8 +391,8 @@ async fn t23_a_dropped_nested_commit_undoes_no_write_of_its_own_handler() {
 }
 
 /// After enough failures, sqlx sends a real `BEGIN` and `COMMIT`.
-#[tokio::test]
-async fn t23_a_handler_commits_nothing_after_many_failed_nested_begins() {
+#[tokio::test] // Covers T23.
+async fn a_handler_commits_nothing_after_many_failed_nested_begins() {
     let billing = Database::new().await;
     let inbox = Inbox::builder(&billing.store, BILLING).handle(TOPIC, async |delivery, mut tx| {
         append(&delivery, &mut tx).await?;
@@ -468,8 +468,8 @@ async fn two_services_and_two_versions_share_a_database() {
 }
 
 /// I1: a database rejects fencing tokens lower than one it has seen in a committed transaction.
-#[tokio::test]
-async fn i1_a_stale_token_is_rejected() {
+#[tokio::test] // Covers I1.
+async fn a_stale_token_is_rejected() {
     let (_directory, _cluster, participant) = coordinator("fenced").await;
     let url = SERVER.create_database("fenced").unwrap();
     let resource = Store::open(&url).await.unwrap();
@@ -496,8 +496,8 @@ async fn i1_a_stale_token_is_rejected() {
 }
 
 /// H8: the table has many expired rows and no planner statistics yet, as after a long outage of the consumer.
-#[tokio::test]
-async fn h8_expired_rows_are_pruned_in_parts() {
+#[tokio::test] // Covers H8.
+async fn expired_rows_are_pruned_in_parts() {
     let billing = Database::new().await;
     // 140 × 140 rows, because MariaDB limits recursion to 1000 iterations. The last 140 have not expired.
     let many = format!(
@@ -520,8 +520,8 @@ async fn h8_expired_rows_are_pruned_in_parts() {
 
 /// H1, H2, H4, H5, H7: writers run transactions of up to two seconds, some with two-phase commit, while the relay is
 /// killed repeatedly. Each committed message is applied exactly once, in per-key order.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h1_many_writers_while_the_relay_is_killed_again_and_again() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)] // Covers H1.
+async fn many_writers_while_the_relay_is_killed_again_and_again() {
     const WRITER_COUNT: u64 = 32;
     const SENT_COUNT: u64 = 12;
     let (orders, billing, address) = orders_and_billing().await;
@@ -593,8 +593,8 @@ async fn h1_many_writers_while_the_relay_is_killed_again_and_again() {
     }
 }
 
-#[tokio::test]
-async fn t23_an_option_gives_each_message_its_own_transaction() {
+#[tokio::test] // Covers T23.
+async fn an_option_gives_each_message_its_own_transaction() {
     for is_shared in [true, false] {
         let billing = Database::new().await;
         let (url, uncommitted_count) = (billing.url.clone(), Arc::new(AtomicU64::new(0)));

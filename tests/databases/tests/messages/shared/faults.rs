@@ -23,8 +23,8 @@ const RECOVERY_BOUND: Duration = Duration::from_secs(30);
 
 /// T13, H8: a restore brings back messages that were already delivered, and reuses their successors' sequence numbers.
 /// The inbox recognizes the old messages while it has their rows, and afterwards lets an operator decide.
-#[tokio::test]
-async fn t13_h8_a_sender_restored_from_an_old_dump_resumes() {
+#[tokio::test] // Covers T13, H8.
+async fn a_sender_restored_from_an_old_dump_resumes() {
     let (orders, billing, address) = orders_and_billing().await;
     let without_relay = Outbox::builder(&orders.store).consumer(billing_at(&address));
     send(
@@ -79,8 +79,8 @@ async fn t13_h8_a_sender_restored_from_an_old_dump_resumes() {
 }
 
 /// A dump that is older than a consumer lacks its subscription, without which nothing would be kept for it.
-#[tokio::test]
-async fn h18_a_subscription_that_a_restore_removed_is_added_again() {
+#[tokio::test] // Covers H18.
+async fn a_subscription_that_a_restore_removed_is_added_again() {
     let (orders, billing, address) = orders_and_billing().await;
     let name = format!("{}_dump", orders.name);
     dump(&orders.name, &name).await;
@@ -96,8 +96,8 @@ async fn h18_a_subscription_that_a_restore_removed_is_added_again() {
 }
 
 /// H15: the existing connections neither respond nor close, and new ones work.
-#[tokio::test]
-async fn h15_delivery_resumes_when_connections_go_silent() {
+#[tokio::test] // Covers H15.
+async fn delivery_resumes_when_connections_go_silent() {
     let (orders, billing) = (Database::new().await, Database::new().await);
     let gateways = [Proxy::to(&orders.url).await, Proxy::to(&billing.url).await];
     let inbox = appending_inbox(&Store::open(&gateways[1].url).await.unwrap()).await;
@@ -117,8 +117,8 @@ async fn h15_delivery_resumes_when_connections_go_silent() {
 
 /// H5, H17: an instance is paused while it sends a message, and keeps its connections. The other instance takes over,
 /// and the message has no second effect when the first one continues. That one can then take over again.
-#[tokio::test]
-async fn h5_h17_h21_a_paused_relay_is_replaced() {
+#[tokio::test] // Covers H5, H17, H21.
+async fn a_paused_relay_is_replaced() {
     let (orders, billing, address) = orders_and_billing().await;
     // The instance blocks in its sink, with the message `2`, until `resume` is dropped.
     let (resume, resumed) = mpsc::channel::<()>();

@@ -291,8 +291,8 @@ async fn many_messages_are_published_in_order_or_not_at_all() {
 }
 
 /// Each key is locked against a single publish, and two calls with the keys in opposite orders do not deadlock.
-#[tokio::test(flavor = "multi_thread")]
-async fn h4_publishing_many_messages_locks_their_keys() {
+#[tokio::test(flavor = "multi_thread")] // Covers H4.
+async fn publishing_many_messages_locks_their_keys() {
     let (_orders, outbox, owner_url) = open().await;
     for interface in [Interface::SqlMany, Interface::LibraryMany] {
         for key_count in [20, 600] {
@@ -330,8 +330,8 @@ async fn h4_publishing_many_messages_locks_their_keys() {
 }
 
 /// H4: also after so many keys that PostgreSQL locks the topic instead.
-#[tokio::test]
-async fn h4_trigger_takes_the_same_key_lock_as_the_library() {
+#[tokio::test] // Covers H4.
+async fn trigger_takes_the_same_key_lock_as_the_library() {
     let (orders, outbox, owner_url) = open().await;
     let (admin, mut first, mut second) = (
         Admin::outbox(&orders.store),

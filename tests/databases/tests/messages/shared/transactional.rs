@@ -88,8 +88,8 @@ async fn first_reason(admin: &Admin) -> String {
     failure.unwrap_or_default().1
 }
 
-#[tokio::test]
-async fn t38_message_waits_for_the_other_database_of_its_transaction() {
+#[tokio::test] // Covers T38.
+async fn message_waits_for_the_other_database_of_its_transaction() {
     let (_directory, cluster, participant) = coordinator("overtaking").await;
     let (orders, stock) = (Service::start(&participant).await, StoppingCallee::start().await);
     let billing = Database::new().await;
@@ -131,8 +131,8 @@ async fn t38_message_waits_for_the_other_database_of_its_transaction() {
     assert_eq!(stock.tables.list("effects", "a").await, "reserved");
 }
 
-#[tokio::test]
-async fn t38_relay_without_a_coordinator_leaves_messages_of_transactions_to_another() {
+#[tokio::test] // Covers T38.
+async fn relay_without_a_coordinator_leaves_messages_of_transactions_to_another() {
     let (_directory, _cluster, participant) = coordinator("unattached").await;
     let (orders, billing) = (Service::start(&participant).await, Database::new().await);
     let billing_consumer = consumer(BILLING, appending_inbox(&billing.store).await);
@@ -163,8 +163,8 @@ async fn t38_relay_without_a_coordinator_leaves_messages_of_transactions_to_anot
 }
 
 /// In a graceful shutdown, a relay runs for a moment after its participant's session has closed.
-#[tokio::test]
-async fn t38_relay_of_a_participant_that_has_shut_down_does_not_blame_the_configuration() {
+#[tokio::test] // Covers T38.
+async fn relay_of_a_participant_that_has_shut_down_does_not_blame_the_configuration() {
     let (_directory, cluster, participant) = coordinator("stopping").await;
     let (orders, billing) = (Service::start(&participant).await, Database::new().await);
     let addresses = cluster.addresses();
@@ -194,8 +194,8 @@ async fn t38_relay_of_a_participant_that_has_shut_down_does_not_blame_the_config
 }
 
 /// The handler also publishes on the outbox that it consumes.
-#[tokio::test]
-async fn t39_handler_commits_in_two_databases_or_in_neither() {
+#[tokio::test] // Covers T39.
+async fn handler_commits_in_two_databases_or_in_neither() {
     let (_directory, _cluster, participant) = coordinator("transactional").await;
     let (orders, stock) = (
         Service::start(&participant).await,
@@ -236,8 +236,8 @@ async fn t39_handler_commits_in_two_databases_or_in_neither() {
 }
 
 /// The two inboxes stand for two instances.
-#[tokio::test]
-async fn t39_duplicate_waits_for_the_first_attempt_and_for_all_of_its_databases() {
+#[tokio::test] // Covers T39.
+async fn duplicate_waits_for_the_first_attempt_and_for_all_of_its_databases() {
     let (_directory, cluster, participant) = coordinator("duplicates").await;
     let (billing, stock) = (Service::start(&participant).await, StoppingCallee::start().await);
     let (run_count, may_return) = (Arc::new(AtomicU32::new(0)), Arc::new(Semaphore::new(0)));
@@ -279,8 +279,8 @@ async fn t39_duplicate_waits_for_the_first_attempt_and_for_all_of_its_databases(
     assert_eq!(run_count.load(Ordering::SeqCst), 1);
 }
 
-#[tokio::test]
-async fn t39_outage_of_a_callee_or_the_coordinator_costs_no_attempt() {
+#[tokio::test] // Covers T39.
+async fn outage_of_a_callee_or_the_coordinator_costs_no_attempt() {
     let (_directory, mut cluster, participant) = coordinator("outages").await;
     let orders = Service::start(&participant).await;
     let (db, is_callee_up) = (orders.db.clone(), Arc::new(AtomicBool::new(false)));
@@ -318,8 +318,8 @@ async fn t39_outage_of_a_callee_or_the_coordinator_costs_no_attempt() {
     assert_eq!(orders.tables.list("effects", "a").await, "1");
 }
 
-#[tokio::test]
-async fn t39_timeout_counts_unless_a_silent_callee_has_used_up_the_time() {
+#[tokio::test] // Covers T39.
+async fn timeout_counts_unless_a_silent_callee_has_used_up_the_time() {
     let (_directory, _cluster, participant) = coordinator("silence").await;
     let orders = Service::start(&participant).await;
     let inbox = Inbox::builder(&orders.db, BILLING).handler_timeout(Duration::from_secs(4));
@@ -336,8 +336,8 @@ async fn t39_timeout_counts_unless_a_silent_callee_has_used_up_the_time() {
     assert!(hanging.is_timeout, "{hanging}");
 }
 
-#[tokio::test]
-async fn t39_misused_handlers_name_the_remedy() {
+#[tokio::test] // Covers T39.
+async fn misused_handlers_name_the_remedy() {
     let (_directory, _cluster, participant) = coordinator("nesting").await;
     let billing = Service::start(&participant).await;
     let inbox = Inbox::builder(&billing.db, BILLING).handle(TOPIC, move |_, _| {

@@ -46,9 +46,9 @@ async fn role_with_a_password_recovers_a_branch_after_a_restart() -> Result<(), 
 }
 
 /// E1: the connection runs the next branch, so another process must not kill it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers E1.
 #[ignore = "needs MySQL"]
-async fn e1_prepared_branch_detaches_from_its_connection() -> Result<(), BoxError> {
+async fn prepared_branch_detaches_from_its_connection() -> Result<(), BoxError> {
     const SESSION: &str = "SELECT CONCAT_WS(' ', CONNECTION_ID(), @@autocommit)";
     let mut shop = MySqlShop::new(&SERVER).await;
     let other = open(&shop.url).await?;
@@ -74,9 +74,9 @@ async fn e1_prepared_branch_detaches_from_its_connection() -> Result<(), BoxErro
 }
 
 /// E8: after a deadlock, the server rejects everything but `XA ROLLBACK`.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers E8.
 #[ignore = "needs MySQL"]
-async fn e8_branch_that_ignores_a_deadlock_fails_with_a_retryable_error() -> Result<(), BoxError> {
+async fn branch_that_ignores_a_deadlock_fails_with_a_retryable_error() -> Result<(), BoxError> {
     const SELL_NUT: &str = "UPDATE items SET count = count - 1 WHERE name = 'nut'";
     let mut shop = MySqlShop::new(&SERVER).await;
     run(&mut shop.admin, "INSERT INTO items VALUES ('nut', 3)").await?;

@@ -33,9 +33,9 @@ async fn assert_only_messages_work(url: &str, expected: &[&str]) -> Result<(), B
 
 /// Each setting is rejected when the database is attached, and by a service that was already running. The operator can
 /// still finish the branches that are in doubt.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers E9.
 #[ignore = "needs MySQL"]
-async fn e9_settings_that_lose_prepared_branches_are_rejected() -> Result<(), BoxError> {
+async fn settings_that_lose_prepared_branches_are_rejected() -> Result<(), BoxError> {
     let server = PrivateServer::mysql()?;
     let mut shop = MySqlShop::new(&server).await;
     let group = [
@@ -99,9 +99,9 @@ async fn e9_settings_that_lose_prepared_branches_are_rejected() -> Result<(), Bo
 }
 
 /// No work runs, even in a service that has no branches, but the operator can still finish those in doubt.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers E10.
 #[ignore = "needs MySQL"]
-async fn e10_server_that_hides_errors_in_cascades_is_rejected() -> Result<(), BoxError> {
+async fn server_that_hides_errors_in_cascades_is_rejected() -> Result<(), BoxError> {
     const SETTING: &str = "innodb_native_foreign_keys";
     let [found] = query(SERVER.url(), [&format!("SHOW VARIABLES LIKE '{SETTING}'")]).await?;
     if found.is_empty() {
@@ -127,9 +127,9 @@ async fn e10_server_that_hides_errors_in_cascades_is_rejected() -> Result<(), Bo
 }
 
 /// The reason for rejecting filters, shown without Synod.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers E9.
 #[ignore = "needs MySQL"]
-async fn e9_clean_restart_rolls_back_a_branch_that_the_binary_log_omits() -> Result<(), BoxError> {
+async fn clean_restart_rolls_back_a_branch_that_the_binary_log_omits() -> Result<(), BoxError> {
     let server = PrivateServer::mysql()?;
     server.start_with(&[("binlog_ignore_db", "filtered")])?;
     for name in ["filtered", "logged"] {

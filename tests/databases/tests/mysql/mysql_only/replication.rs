@@ -71,9 +71,9 @@ async fn set_read_only(server: &PrivateServer, is_read_only: bool) -> Result<(),
 
 /// E5: the primary and the replica are killed and restarted in turn. Then the primary is lost for good, and its name
 /// moves to the replica before that is promoted.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers E5.
 #[ignore = "needs MySQL"]
-async fn e5_total_balance_is_conserved_when_a_replica_is_promoted() -> Result<(), BoxError> {
+async fn total_balance_is_conserved_when_a_replica_is_promoted() -> Result<(), BoxError> {
     const PROMOTION: usize = 11;
     let (primary, replica) = start_pair().await?;
     let replica = Arc::new(replica);
@@ -120,9 +120,9 @@ fn assert_rejected<T: std::fmt::Debug>(result: Result<T, ResourceError>, message
 }
 
 /// D13: MySQL itself lets a replica or a read-only server finish a branch, and the new primary would never learn of it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers D13.
 #[ignore = "needs MySQL"]
-async fn d13_branch_is_finished_only_on_a_writable_primary() -> Result<(), BoxError> {
+async fn branch_is_finished_only_on_a_writable_primary() -> Result<(), BoxError> {
     let (primary, replica) = start_pair().await?;
     let mut shop = MySqlShop::new(&primary).await;
     let replica_url = shop.url.replace(primary.url(), replica.url());
@@ -198,9 +198,9 @@ async fn votes_and_acknowledgements_wait_for_the_replica() -> Result<(), BoxErro
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread")] // Covers T36.
 #[ignore = "needs MySQL"]
-async fn t36_asynchronous_replica_rejects_a_new_database() -> Result<(), BoxError> {
+async fn asynchronous_replica_rejects_a_new_database() -> Result<(), BoxError> {
     let (primary, _replica) = start_pair().await?;
     let url = primary.create_database("shop")?;
     let mut admin = connect(&url).await;

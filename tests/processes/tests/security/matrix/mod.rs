@@ -117,8 +117,8 @@ fn every_rpc_and_session_request_has_a_row() {
     );
 }
 
-#[tokio::test]
-async fn j5_every_request_needs_its_permission_on_every_path() {
+#[tokio::test] // Covers J5.
+async fn every_request_needs_its_permission_on_every_path() {
     let started_at = Instant::now();
     let mut matrix = Matrix::start().await;
     matrix.check_denial_log().await;

@@ -137,8 +137,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn h14_scheduled_messages_are_ordered_by_due_time_and_then_by_publication() {
+    #[test] // Covers H14.
+    fn scheduled_messages_are_ordered_by_due_time_and_then_by_publication() {
         let mut history = history();
         for (id, due_at) in [("a", 20), ("b", 10), ("c", 20)] {
             history.published.get_mut(id).unwrap().due_at = Some(UnixMillis(due_at));
