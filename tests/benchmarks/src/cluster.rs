@@ -189,8 +189,7 @@ impl BenchCluster {
     /// Starts or restarts a Synod replica, without waiting for it.
     pub(crate) fn start_synod(&mut self, id: u32) {
         let mut command = self.replicas.command(id);
-        // `--older` may name a build from before `SYNOD_TRACE` was renamed.
-        command.envs([("SYNOD_LOG", "error"), ("SYNOD_TRACE", "error")]);
+        command.env("SYNOD_LOG", "error");
         self.replicas.spawn(id, command);
     }
 
@@ -339,7 +338,6 @@ impl BenchCluster {
     }
 
     fn generate(&self, mut command: Command) -> LoadProcess {
-        // An older build writes its progress to stderr.
         command.stderr(Stdio::piped()).current_dir(&self.directory);
         LoadProcess(ChildProcess::spawn("the load generator", command))
     }

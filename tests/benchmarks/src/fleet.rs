@@ -132,17 +132,17 @@ async fn measure_large_fleets(
     idle_time: Duration,
     samples: &mut Samples,
 ) -> Result<(), ComparisonError> {
-    // The current build gets the server's default limit, which the older one may exhaust.
-    let default_limit = if kind == ServerKind::Postgres {
+    // The server's default limit.
+    let max_connections = if kind == ServerKind::Postgres {
         "100"
     } else {
         "151"
     };
-    let (mut current, peak_count) = LargeFleet::start(kind, current, default_limit).await?;
+    let (mut current, peak_count) = LargeFleet::start(kind, current, max_connections).await?;
     samples.add("fleet_start_connections", peak_count);
     commit_rate(&mut current.clients(STARTING_CLIENT_COUNT).await?).await?;
     let mut older = match older {
-        Some(build) => Some(LargeFleet::start(kind, build, "500").await?.0),
+        Some(build) => Some(LargeFleet::start(kind, build, max_connections).await?.0),
         None => None,
     };
 

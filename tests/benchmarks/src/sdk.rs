@@ -194,7 +194,6 @@ async fn measure(
             .run(&mut generators, warm_up_rounds(language))
             .await?;
         report.add_two_databases(&TWO_DATABASES.run(&mut generators, args.rounds).await?);
-        // An older build's generator may not have these variants.
         report.add_large_order(&LARGE_ORDER.run(&mut generators[..1], args.rounds).await?);
         ONE_DATABASE
             .run(&mut generators, warm_up_rounds(language) / 2)

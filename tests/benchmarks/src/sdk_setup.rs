@@ -103,12 +103,10 @@ impl<'a> Build<'a> {
         variables: &[(String, String)],
     ) -> ChildProcess {
         let mut agent = Command::new(self.binary);
-        agent.args(["agent", "--log=warn", "--listen"]).arg(socket);
-        // An older build has no flag for the name.
         agent
-            .env("SYNOD_NAME", name)
-            .envs(variables.to_vec())
-            .kill_on_drop(true);
+            .args(["agent", "--log=warn", "--name", name, "--listen"])
+            .arg(socket);
+        agent.envs(variables.to_vec()).kill_on_drop(true);
         let mut agent = ChildProcess::spawn("agent", agent);
         if variables.iter().any(|(name, _)| name == "SYNOD_METRICS_LISTEN") {
             agent.line("metrics").await;

@@ -178,10 +178,6 @@ impl Installation<'_> {
 }
 
 impl RunningServices<'_> {
-    pub(super) fn build_name(&self) -> &'static str {
-        self.installation.name
-    }
-
     /// Runs the clients with these flags. Fails unless the databases then have exactly the committed changes.
     pub(super) async fn run(&self, flags: &str) -> Result<RunSummary, ComparisonError> {
         let mut clients = Command::new(self.installation.load);

@@ -51,14 +51,12 @@ const FULL_SCHEDULE: Schedule = Schedule {
     round_count: 5,
     run_seconds: 3,
     short_run_seconds: 2,
-    stalling_run_seconds: 10,
     overload_seconds: 8,
 };
 const QUICK_SCHEDULE: Schedule = Schedule {
     round_count: 2,
     run_seconds: 2,
     short_run_seconds: 1,
-    stalling_run_seconds: 5,
     overload_seconds: 4,
 };
 
@@ -120,8 +118,6 @@ struct Schedule {
     run_seconds: u32,
     /// For a run that finds the capacity, or only counts aborts.
     short_run_seconds: u32,
-    /// For an older build under deadlocks. It commits in spurts, so this is a multiple of the lock timeout.
-    stalling_run_seconds: u32,
     overload_seconds: u32,
 }
 
@@ -131,7 +127,6 @@ struct RateComparison {
     topology: Topology,
     pattern: &'static str,
     ordered_pattern: Option<&'static str>,
-    older_run_seconds: u32,
 }
 
 /// The measurements on one kind of server.
@@ -206,7 +201,6 @@ impl ContentionBenchmark<'_> {
             topology: LARGE_POOLS,
             pattern: name,
             ordered_pattern: None,
-            older_run_seconds: self.schedule.stalling_run_seconds,
         };
         let comparison = match workload {
             ContentionWorkload::Bank => RateComparison {
@@ -222,10 +216,7 @@ impl ContentionBenchmark<'_> {
                 pattern: "cart-ordered",
                 ..comparison_of("pool")
             },
-            ContentionWorkload::Uncontended => RateComparison {
-                older_run_seconds: self.schedule.run_seconds,
-                ..comparison_of("uncontended")
-            },
+            ContentionWorkload::Uncontended => comparison_of("uncontended"),
             ContentionWorkload::Deadlock => return self.measure_deadlock().await,
             ContentionWorkload::HotRow => return self.measure_hot_row().await,
             ContentionWorkload::Overload => return self.measure_overload().await,
@@ -246,16 +237,17 @@ impl ContentionBenchmark<'_> {
 
         // The current build runs between its baselines, which swap places after each round.
         let mut turns = Vec::new();
+        let seconds = self.schedule.run_seconds;
         if let Some(pattern) = comparison.ordered_pattern {
-            turns.push((ORDERED, &current, pattern, self.schedule.run_seconds));
+            turns.push((ORDERED, &current, pattern));
         }
-        turns.push((CURRENT, &current, comparison.pattern, self.schedule.run_seconds));
+        turns.push((CURRENT, &current, comparison.pattern));
         if let Some(older) = &older {
-            turns.push((OLDER, older, comparison.pattern, comparison.older_run_seconds));
+            turns.push((OLDER, older, comparison.pattern));
         }
         for _ in 0..self.schedule.round_count {
             let mut runs = BTreeMap::new();
-            for &(variant, services, pattern, seconds) in &turns {
+            for &(variant, services, pattern) in &turns {
                 let row = format!("{name}, {variant}");
                 runs.insert(
                     variant,
@@ -384,7 +376,6 @@ impl ContentionBenchmark<'_> {
         }
     }
 
-    /// The current build finishes every transaction, so that no failure is hidden. An older one could take a minute.
     async fn run_closed_loop(
         &mut self,
         row: String,
@@ -392,13 +383,9 @@ impl ContentionBenchmark<'_> {
         pattern: &str,
         seconds: u32,
     ) -> Result<RunSummary, ComparisonError> {
-        let is_older = services.build_name() == OLDER;
-        let flags = format!("{} --cancel={is_older}", closed_loop_flags(pattern, seconds));
-        let run = services.run(&flags).await?;
+        let run = services.run(&closed_loop_flags(pattern, seconds)).await?;
         self.report.add_run(row, &run);
-        if !is_older {
-            self.report.add_to_total("failed_transactions", run.failures);
-        }
+        self.report.add_to_total("failed_transactions", run.failures);
         Ok(run)
     }
 }

@@ -1,5 +1,4 @@
-// The services and the clients of `./tests/compare --contention`; see tests/benchmarks/src/contention. With `--older`, this
-// package is also built with that commit's SDK.
+// The services and the clients of `./tests/compare --contention`; see tests/benchmarks/src/contention.
 //
 // There are two services, east and west. Each has a table of accounts on a server of its own. A client sends a list of
 // changes to one service, which applies them in one transaction, and calls the other service for each remote change.

@@ -18,6 +18,7 @@ import (
 
 	"synod-tests/internal"
 	"synod.example/synod"
+	"synod.example/synod/synodhttp"
 	"synod.example/synod/synodsql"
 )
 
@@ -72,7 +73,8 @@ func serve(arguments []string) {
 	routes.HandleFunc("POST /cancel", func(http.ResponseWriter, *http.Request) { s.beginRun() })
 	listener := internal.Must(net.Listen("tcp", *listen))
 	fmt.Println("listening")
-	check(http.Serve(listener, middleware(s.client, changeRoute)(routes)))
+	middleware := synodhttp.Middleware(s.client, synod.Routes{changeRoute: synod.Required})
+	check(http.Serve(listener, middleware(routes)))
 }
 
 // beginRun cancels the transactions of the previous run.
@@ -122,7 +124,7 @@ func (s *service) handleChange(w http.ResponseWriter, r *http.Request) {
 	var c change
 	err := json.NewDecoder(r.Body).Decode(&c)
 	if err == nil {
-		err = independentBy(r.Context(), strconv.Itoa(c.Account))
+		err = synod.IndependentBy(r.Context(), strconv.Itoa(c.Account))
 	}
 	if err == nil {
 		err = s.update(r.Context(), c)
