@@ -16,6 +16,7 @@ use synod_proto::v1;
 use synod_proto::v1::inbox_client::InboxClient;
 use synod_proto::v1::inbox_server::InboxServer;
 use synod_proto::wire::{DeliverRequest, DeliverResponse, RunResult};
+use synod_rigs::eventually;
 use synod_snapshots::transcript;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Runtime;
@@ -26,7 +27,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Request, Response, Status};
 
-use crate::messages::support::{TOPIC, append, before_deadline, effects, memory};
+use crate::messages::support::{TOPIC, append, effects, memory};
 
 const INBOX: &str = "billing";
 
@@ -326,7 +327,7 @@ async fn crash_interrupts_only_the_runs_without_a_result() {
     let ((), second) = tokio::join!(biased; first, sink.send(vec![message("b", 2)]));
     assert_eq!(second.unwrap_err().kind, SendErrorKind::Interrupted);
 
-    before_deadline("the port is closed", async || {
+    eventually("the port is closed", async || {
         sink.send(vec![message("b", 2)]).await.unwrap_err().kind == SendErrorKind::Unavailable
     })
     .await;
@@ -384,7 +385,7 @@ async fn unresponsive_consumer_times_out() {
     let outbox = Outbox::builder(&orders).consumer(consumer).open().await.unwrap();
     publish_round(&outbox, &orders, 1, 0).await;
     let mut sent_count = 0;
-    before_deadline("the message is sent again", async || {
+    eventually("the message is sent again", async || {
         sent_count += unresponsive
             .take_requests()
             .iter()
@@ -393,7 +394,7 @@ async fn unresponsive_consumer_times_out() {
         sent_count > 1
     })
     .await;
-    before_deadline("no request is open", async || {
+    eventually("no request is open", async || {
         Arc::strong_count(&open_requests) == 1
     })
     .await;
@@ -443,7 +444,7 @@ async fn consumer_shuts_down_under_load_with_sender_connected() {
     let outbox = Outbox::builder(&orders).consumer(consumer).open().await.unwrap();
     let status = async || Admin::outbox(&orders).status().await.unwrap().remove(0);
     publish_round(&outbox, &orders, KEY_COUNT, 0).await;
-    before_deadline("the status names the address", async || {
+    eventually("the status names the address", async || {
         status().await.relay_error.contains(&port.url())
     })
     .await;
@@ -453,12 +454,12 @@ async fn consumer_shuts_down_under_load_with_sender_connected() {
         publish_round(&outbox, &orders, KEY_COUNT, round).await;
         if round % (ROUND_COUNT / (RESTART_COUNT + 1)) == 0 {
             let is_flowing = async || effects(&billing, "0").split(' ').count() + 5 > round;
-            before_deadline("messages flow", is_flowing).await;
+            eventually("messages flow", is_flowing).await;
             server.shut_down().await;
             server = serve_inbox(&port, &billing).await;
         }
     }
-    before_deadline("the outbox is empty, without an error", async || {
+    eventually("the outbox is empty, without an error", async || {
         let status = status().await;
         (status.pending_count, status.dead_count, &*status.relay_error) == (0, 0, "")
     })

@@ -186,8 +186,8 @@ enum OrderError {
 /// retried, and its error is returned unchanged.
 #[tokio::test]
 async fn work_borrows_and_keeps_its_error_type() {
-    let task = tokio::spawn(async {
-        let shop = Shop::start().await;
+    let shop = Shop::start().await;
+    let task = tokio::spawn(async move {
         let (sku, attempts) = (String::from("bolt"), AtomicU32::new(0));
         let sku = sku.as_str();
         let options = RetryOptions::default().retry_if(|error, by_default| {
@@ -230,8 +230,8 @@ async fn work_borrows_and_keeps_its_error_type() {
 /// conflict that the work reports with an unrelated error.
 #[tokio::test]
 async fn anyhow_errors_and_hidden_conflicts_are_retried() {
-    let task = tokio::spawn(async {
-        let shop = Shop::start().await;
+    let shop = Shop::start().await;
+    let task = tokio::spawn(async move {
         let (faulty, attempts) = (shop.faulty().await, AtomicU32::new(0));
         let tried = shop
             .participant

@@ -4,8 +4,7 @@ use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
-use std::{env, fs, thread};
+use std::{env, fs};
 
 use super::{LAUNCH_SCRIPT, PrivateServer, ServerEnvironment, free_address_on, versioned_directories};
 

@@ -213,6 +213,6 @@ async fn sink_classifies_responses_follows_no_redirect_and_pauses_on_request() {
     }
     let started_at = Instant::now();
     assert_eq!(send("429").await, unavailable);
-    super::support::eventually("the pause ends", async || sink.ready("429").await.is_ok()).await;
+    eventually("the pause ends", async || sink.ready("429").await.is_ok()).await;
     assert!(started_at.elapsed() >= Duration::from_secs(1));
 }

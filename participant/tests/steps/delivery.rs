@@ -5,11 +5,11 @@ use std::time::Duration;
 use synod::BoxError;
 use synod::outbox::{Admin, MessageFilter, MessageState, StoredMessage};
 use synod::steps::{Step, StepContext, Steps};
+use synod_rigs::eventually;
+use synod_rigs::provider::{Fault, MAX_ATTEMPTS, Provider};
 
 use super::Orders;
 use crate::support::commit;
-use synod_rigs::eventually;
-use synod_rigs::provider::{Fault, MAX_ATTEMPTS, Provider};
 
 #[tokio::test] // Covers B22.
 async fn steps_are_cancelled_in_reverse_order_across_calls_and_each_after_the_previous_one() {

@@ -17,10 +17,10 @@ use synod::testing::Coordinator;
 use synod::{Attached, BoxError, Participant, Transaction, TransactionHandle, TransactionOptions};
 use synod_conformance::MemoryDisk;
 use synod_proto::environment::WallClock;
+use synod_rigs::provider::Provider;
 
 use crate::redb_support::{formatted, on_disk};
 use crate::support::call_in_process;
-use synod_rigs::provider::Provider;
 
 const DEADLINE: Duration = Duration::from_secs(300);
 

@@ -9,6 +9,7 @@ use synod::grpc::call_id;
 use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::steps::{Step, StepContext};
 use synod::{BoxError, RetryOptions, TransactionOptions};
+use synod_rigs::provider::Provider;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -16,7 +17,6 @@ use super::{DEADLINE, Orders, begin};
 use crate::support::duplicating::DuplicatingChannel;
 use crate::support::shop::{Item, ShopClient, item};
 use crate::support::{call, commit, deadlock, rollback_only, serve, transactional};
-use synod_rigs::provider::Provider;
 
 #[tokio::test]
 async fn step_is_confirmed_after_a_commit_and_cancelled_after_an_abort_or_a_drop() {

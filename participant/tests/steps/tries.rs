@@ -8,11 +8,11 @@ use synod::outbox::OutboxError;
 use synod::steps::{Step, StepContext, Steps};
 use synod::{BoxError, Error};
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
+use synod_rigs::provider::{Fault, Provider};
 use synod_snapshots::transcript;
 
 use super::{DEADLINE, Orders};
 use crate::support::{call_in_process, commit, rollback_only};
-use synod_rigs::provider::{Fault, Provider};
 
 /// B22, G4: no failure proves that the try had no effect. The application ignores the failure, and tries to commit.
 #[tokio::test] // Covers B22, G4.

@@ -7,10 +7,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use synod::BoxError;
 use synod::steps::{Step, StepContext};
+use synod_rigs::provider::Provider;
 
 use super::Orders;
 use crate::support::{commit, rollback_only};
-use synod_rigs::provider::Provider;
 
 trait Value: Clone + Debug + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static {}
 

@@ -28,7 +28,10 @@ use tonic::{Code, Response, Status};
 
 /// Waits for less than a transaction's default deadline, whose expiry could otherwise bring about the expected state.
 pub async fn before_deadline(what: &str, mut is_reached: impl FnMut() -> bool) {
-    synod_rigs::eventually_within(Duration::from_secs(25), what, async || is_reached()).await;
+    synod_rigs::eventually_within(Duration::from_secs(25), what, move || {
+        std::future::ready(is_reached())
+    })
+    .await;
 }
 
 /// Attaches a store, and waits until the session has recorded the coordinator's addresses in it. That write runs in the background,

@@ -15,6 +15,7 @@ use synod::tls::Tls;
 use synod_proto::net::Connector;
 use synod_proto::v1;
 use synod_proto::v1::message_admin_client::MessageAdminClient;
+use synod_rigs::eventually;
 use tokio::io::AsyncBufReadExt as _;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsConnector;
@@ -24,9 +25,7 @@ use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
 use super::{Certificates, ROLES, authority, identity, tomorrow};
-use crate::messages::support::{
-    Receiver, RecordingSink, Sender, TOPIC, before_deadline, consumer, memory, numbers,
-};
+use crate::messages::support::{Receiver, RecordingSink, Sender, TOPIC, consumer, memory, numbers};
 use crate::support::log_capture::LogCapture;
 
 const SENDER: &str = "service/orders";
@@ -177,7 +176,7 @@ async fn author_is_the_operator_whose_role_is_checked_for_each_request() {
     );
 
     certificates.write_roles(&ROLES.replace("operator/*", "operator/eve"));
-    before_deadline("the open connection is denied", async || {
+    eventually("the open connection is denied", async || {
         let result = call(channel.clone(), "MessageAdmin/ListQueues").await;
         result.is_err_and(|status| status.code() == Code::PermissionDenied)
     })
@@ -195,7 +194,7 @@ async fn delivery_stalls_while_denied_and_continues_through_a_rotation() {
     let sink = InboxSink::with_tls(format!("https://{address}"), "billing", client.clone()).unwrap();
     let (orders, _relay) = Sender::start(consumer("billing", sink).max_attempts(1)).await;
     let stalls_with = async |reason| {
-        before_deadline(reason, async || {
+        eventually(reason, async || {
             orders.status().await.relay_error.contains(reason)
         })
         .await;
@@ -210,11 +209,11 @@ async fn delivery_stalls_while_denied_and_continues_through_a_rotation() {
     // Both sides move to the new CA while messages flow. The first connection ends when its certificate expires.
     let expires_at = SystemTime::now() + Duration::from_secs(4);
     certificates.write(SENDER, SENDER, old_ca, expires_at);
-    before_deadline("a reload", async || {
+    eventually("a reload", async || {
         client.certificate().expires_at() <= expires_at || SystemTime::now() > expires_at
     })
     .await;
-    before_deadline("a delivery", async || {
+    eventually("a delivery", async || {
         billing.effects("a") == "1" || SystemTime::now() > expires_at
     })
     .await;

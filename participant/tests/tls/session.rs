@@ -15,6 +15,7 @@ use synod_coordinator::server;
 use synod_proto::ids::ReplicaId;
 use synod_proto::v1;
 use synod_proto::v1::admin_client::AdminClient;
+use synod_rigs::eventually;
 use synod_snapshots::{assert_snapshot, transcript};
 use tokio::net::TcpListener;
 use tokio::process::Command;
@@ -22,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::{Certificates, ROLES, authority, identity, tomorrow};
-use crate::messages::support::before_deadline;
 use crate::redb_support::{in_memory, row};
 use crate::support::log_capture::LogCapture;
 
@@ -141,7 +141,7 @@ async fn denied_session_recovers_when_its_certificate_and_role_are_fixed() {
     assert_write_fails(&participant, &orders, "may not run transactions").await;
 
     certificates.write_roles(&ROLES.replace("test/service/*", "test/orders"));
-    before_deadline("a commit", async || write(&participant, &orders).await.is_ok()).await;
+    eventually("a commit", async || write(&participant, &orders).await.is_ok()).await;
 }
 
 #[tokio::test]
@@ -183,11 +183,11 @@ async fn process_continues_without_a_database_that_changed_owner() {
                 .contains("belongs to spiffe://test/service/stock")
         })
     };
-    before_deadline("the database is denied", is_denied).await;
+    eventually("the database is denied", is_denied).await;
     write(&participant, &orders).await.unwrap();
 
     coordinator.set_owner(&stock, "service/orders").await;
-    before_deadline("a commit", async || write(&participant, &stock).await.is_ok()).await;
+    eventually("a commit", async || write(&participant, &stock).await.is_ok()).await;
 }
 
 /// T20: recovery attaches a database that has no owner without claiming it.
@@ -256,13 +256,13 @@ async fn write(participant: &Participant, database: &Attached<RedbDatabase>) -> 
     tx.put("rows", &key, "written").await?;
     tx.end();
     txn.commit().await?.completed(PATIENCE).await.unwrap();
-    before_deadline("the row", async || row(&*database, "rows", &key).is_some()).await;
+    eventually("the row", async || row(&*database, "rows", &key).is_some()).await;
     Ok(())
 }
 
 /// Waits until a write fails with this reason.
 async fn assert_write_fails(participant: &Participant, database: &Attached<RedbDatabase>, reason: &str) {
-    before_deadline(reason, async || {
+    eventually(reason, async || {
         let error = write(participant, database).await.unwrap_err();
         error.to_string().contains(reason)
     })
@@ -272,7 +272,7 @@ async fn assert_write_fails(participant: &Participant, database: &Attached<RedbD
 /// Waits until `connect` fails with this reason. On a loaded machine, it may time out before the first response.
 async fn assert_connect_fails(builder: &ParticipantBuilder, reason: &str) {
     let mut timeout = Duration::from_millis(25);
-    before_deadline(reason, async || {
+    eventually(reason, async || {
         timeout *= 2;
         let error = builder
             .clone()

@@ -11,13 +11,12 @@ use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
 use synod_rigs::dev::DevCluster;
 use synod_rigs::eventually;
+use synod_rigs::markdown::{blocks, curl};
 use synod_rigs::process::{self, ChildProcess, ReservedPort, command};
 use synod_sdk_tests::tutorial::{RunningShop, code, exchanges, files, guide, wait_for_rows};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::sync::Mutex;
-
-use synod_rigs::markdown::{blocks, curl};
 
 #[tokio::test]
 #[ignore = "tutorial"]

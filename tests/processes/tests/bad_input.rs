@@ -25,8 +25,9 @@ async fn replicas_of_another_cluster_are_rejected() {
     foreign_peer.line("listening").await;
     let ours = "wrong cluster: the other replica belongs to `billing`, this one to `orders`; check the addresses in `peers`";
     eventually("both sides log the mismatch", async || {
-        let is_logged = cluster.log_output(1).contains(ours) && cluster.log_output(2).contains(ours);
-        is_logged && foreign_peer.log_output().contains("wrong cluster")
+        cluster.log_output(1).contains(ours)
+            && cluster.log_output(2).contains(ours)
+            && foreign_peer.log_output().contains("wrong cluster")
     })
     .await;
     // The foreign replica has no peers and does not disturb the cluster.
@@ -56,9 +57,7 @@ async fn replicas_with_different_member_lists_form_no_cluster() {
         "initial members differ: replica 1 was started with replicas {ours}, but replica 3 with {theirs}"
     );
     eventually("both sides log the mismatch", async || {
-        let is_logged =
-            cluster.log_output(1).contains(&message) && wrong.log_output().contains(&peer_message);
-        is_logged
+        cluster.log_output(1).contains(&message) && wrong.log_output().contains(&peer_message)
     })
     .await;
     assert_eq!(wrong.terminate().await, Some(0));

@@ -5,13 +5,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use synod::Participant;
+use synod_rigs::dev::{DevCluster, with_database};
 use synod_rigs::process::{ChildProcess, ReservedPort, Signal, binary, command, command_in_path, run};
 use synod_rigs::{eventually, wait_for_listener};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
 use crate::sql::Sql;
-use synod_rigs::dev::{DevCluster, with_database};
 
 /// Returns what the reader of a language sees, in the order of the site's contents: that language's own pages, and the pages
 /// with tabs, without the tabs of the other languages.

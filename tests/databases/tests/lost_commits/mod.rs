@@ -14,9 +14,9 @@ use synod_conformance::PrivateServer;
 use synod_proto::environment::WallClock;
 use synod_rigs::cluster::Cluster;
 use synod_rigs::eventually;
+use synod_rigs::provider::Provider;
 
 use crate::retry_until_ok;
-use crate::steps::Provider;
 use service::{
     DEADLINE, Service, await_hazards, await_report, builder, hazard_count, operate, operate_until_accepted,
 };

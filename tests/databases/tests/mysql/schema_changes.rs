@@ -16,6 +16,7 @@ use synod::stores::mysql::{MySqlDatabase, MySqlOptions, MySqlTransaction};
 use synod_conformance::PrivateServer;
 use synod_rigs::cluster::Cluster;
 use synod_rigs::eventually;
+use synod_rigs::markdown;
 use synod_sdk_tests::wire::Wire;
 use tempfile::TempDir;
 
@@ -23,7 +24,6 @@ use super::agent::Agent;
 use super::newer_mariadb::is_at_least;
 use super::{connect, run};
 use crate::{CLUSTER_ID, COUNT, is_mariadb, retry_until_ok};
-use synod_rigs::markdown;
 
 const GUIDE: &str = include_str!("../../../../coordinator/docs/databases/mysql.md");
 

@@ -9,13 +9,13 @@ use synod::{TransactionHandle, TransactionStatus};
 use synod_conformance::PrivateServer;
 use synod_participant_core::step::Intent;
 use synod_rigs::STEP_TIMEOUT;
+use synod_rigs::provider::Provider;
 
 use super::administration::start_server;
 use super::dialect::{Isolation, Options, Store};
 use super::instances::call;
 use super::{SELL, SERVER, connect, run};
 use crate::steps::{ChildInstance, Coordinator, Instance, begin, fast_forward};
-use synod_rigs::provider::Provider;
 
 /// A coordinator, a provider, and a database with 100 bolts.
 struct Shop {

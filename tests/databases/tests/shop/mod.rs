@@ -2,6 +2,7 @@
 
 mod story;
 
+use synod_rigs::markdown::blocks;
 use synod_rigs::process::{ChildProcess, command};
 use synod_rigs::shop::deployment::ShopDeployment;
 use synod_rigs::shop::kills;
@@ -9,7 +10,6 @@ use synod_rigs::shop::transcript::{self, README};
 use synod_rigs::wait_for_listener;
 
 use crate::tutorial::build;
-use synod_rigs::markdown::blocks;
 
 #[tokio::test]
 #[ignore = "needs MariaDB"]

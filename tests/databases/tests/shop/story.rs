@@ -8,7 +8,6 @@ use synod_rigs::console::ConsoleProcess;
 use synod_rigs::eventually;
 use synod_rigs::metrics::Scrape;
 use synod_rigs::process::ChildProcess;
-
 use synod_rigs::shop::deployment::ShopDeployment;
 
 /// Returns the status, or `None` if the service has not responded.

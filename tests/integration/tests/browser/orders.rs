@@ -9,10 +9,10 @@ use synod_conformance::PrivateServer;
 use synod_rigs::cluster::Cluster;
 use synod_rigs::console::ConsoleUrl;
 use synod_rigs::process::{ChildProcess, Signal};
+use synod_rigs::shop::deployment::ShopDeployment;
 use synod_rigs::{STEP_TIMEOUT, eventually, eventually_within};
 
 use crate::webdriver::{Browser, ENTER};
-use synod_rigs::shop::deployment::ShopDeployment;
 
 struct Operator {
     browser: Browser,

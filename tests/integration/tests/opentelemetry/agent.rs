@@ -3,12 +3,11 @@
 use serde_json::json;
 use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
+use synod_integration::trace_receiver::Receiver;
 use synod_rigs::eventually;
 use synod_rigs::process::{ChildProcess, command, command_in_path, run};
 use synod_sdk_tests::wire::Wire;
 use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
-
-use synod_integration::trace_receiver::Receiver;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_exports_its_spans_in_the_trace_of_the_application() {

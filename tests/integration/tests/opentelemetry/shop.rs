@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 use opentelemetry_proto::tonic::trace::v1::Span;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use synod_conformance::PrivateServer;
+use synod_integration::trace_receiver::{CARD, Receiver, attribute, order};
 use synod_rigs::process::{ChildProcess, Signal, command};
 use synod_rigs::{STEP_TIMEOUT, wait_for_listener};
-
-use synod_integration::trace_receiver::{CARD, Receiver, attribute, order};
 
 const PLACED: &str = "\
 orders server POST /orders
@@ -78,10 +77,10 @@ async fn an_order_is_one_trace_from_the_request_to_the_consumer() {
     for (quantity, status, expected) in [(1, 201, PLACED), (100, 422, OUT_OF_STOCK)] {
         let id = order(&host, quantity, status).await;
         let since = Instant::now();
-        while receiver.tree(&id) != expected && since.elapsed() < STEP_TIMEOUT {
+        while tree(&receiver, &id) != expected && since.elapsed() < STEP_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        let tree = receiver.tree(&id);
+        let tree = tree(&receiver, &id);
         assert!(tree == expected, "expected:\n{expected}\nreceived:\n{tree}");
     }
     shop.signal(Signal::INT);
@@ -97,16 +96,14 @@ async fn an_order_is_one_trace_from_the_request_to_the_consumer() {
     }
 }
 
-impl Receiver {
-    /// Returns the trace of an order, as far as it is connected to its root.
-    fn tree(&self, order: &str) -> String {
-        let spans = self.0.lock().unwrap();
-        let root = spans
-            .iter()
-            .find(|(_, span)| attribute(&span.attributes, "order") == Some(order));
-        root.map(|root| subtree(&spans, root, "", None))
-            .unwrap_or_default()
-    }
+/// Returns the trace of an order, as far as it is connected to its root.
+fn tree(receiver: &Receiver, order: &str) -> String {
+    let spans = receiver.0.lock().unwrap();
+    let root = spans
+        .iter()
+        .find(|(_, span)| attribute(&span.attributes, "order") == Some(order));
+    root.map(|root| subtree(&spans, root, "", None))
+        .unwrap_or_default()
 }
 
 /// Lists equal siblings once, in alphabetical order. Leaves out what a slow machine adds: the attempts before the last

@@ -2,12 +2,12 @@
 
 use synod::BoxError;
 use synod::stores::postgres::PostgresOptions;
+use synod_rigs::markdown;
 
 use super::shared::fixture::{Database, connect, run};
 use super::shared::publishing::open;
 use super::{CREATE_TRIGGER, Connection, LOCK_TOPIC};
 use crate::messages::{TOPIC, publisher_grants};
-use synod_rigs::markdown;
 
 const GUIDE: &str = include_str!("../../../../../coordinator/docs/develop/publishing-from-sql.md");
 
