@@ -109,7 +109,7 @@ type ManagerOf<C> = <<C as Connection>::Database as Database>::TransactionManage
 #[tonic::async_trait]
 impl<C, DB> StatementRunner for SharedConnection<C>
 where
-    C: Connection<Database = DB, Options: Sync> + Sync + 'static,
+    C: Connection<Database = DB> + Sync + 'static,
     DB: Database<Connection = C, QueryResult: Into<ExecResult>, Row: Into<QueryResult>>,
     SqlxValues: IntoArguments<DB>,
     for<'c> &'c mut C: Executor<'c, Database = DB>,

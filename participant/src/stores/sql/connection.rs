@@ -129,6 +129,14 @@ pub(crate) trait SqlConnection: Send {
     fn run_script(&mut self, sql: String) -> BoxFuture<'_, Result<QueryResult, sqlx::Error>>;
 }
 
+/// sqlx's connection to one of the supported databases.
+pub(in crate::stores) trait SqlxConnection:
+    sqlx::Connection + SqlConnection + Sync + 'static
+{
+}
+
+impl<C: sqlx::Connection + SqlConnection + Sync + 'static> SqlxConnection for C {}
+
 /// Implements [`SqlConnection`] for a sqlx connection type. A macro, because the two types share no suitable
 /// trait.
 macro_rules! connection {

@@ -8,7 +8,7 @@ use sqlx::Connection;
 use synod_proto::ids::{ClusterId, ResourceId};
 use tokio::time::Instant;
 
-use super::connection::{QueryResult, SqlConnection};
+use super::connection::{QueryResult, SqlConnection, SqlxConnection};
 use super::dialect::Dialect;
 use super::leases::SqlLeases;
 use super::pool::server_check::{CheckSettings, ServerCheck};
@@ -110,10 +110,7 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     pub(in crate::stores) risks: RiskMonitor,
 }
 
-impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> SqlStore<C> {
     pub(in crate::stores) fn new(
         connections: Arc<ConnectionPool<C>>,
         messaging_connections: Arc<ConnectionPool<C>>,
@@ -247,10 +244,7 @@ where
 }
 
 #[tonic::async_trait]
-impl<C: Connection + SqlConnection + Sync + 'static> SystemDatabase for SqlStore<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> SystemDatabase for SqlStore<C> {
     fn dialect(&self) -> &'static Dialect {
         self.dialect
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use sqlx::Connection;
 use tokio::time::{Instant, timeout};
 
-use super::connection::SqlConnection;
+use super::connection::SqlxConnection;
 use super::database::{SqlStore, SystemDatabase as _};
 use super::pool::connector::describe;
 use super::pool::server_check::ServerAccess;
@@ -37,10 +37,7 @@ struct SqlHealthCheck<C: Connection> {
     holder: String,
 }
 
-impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> SqlStore<C> {
     pub(in crate::stores) fn health_check(self: &Arc<Self>) -> Box<dyn HealthCheck> {
         Box::new(SqlHealthCheck {
             store: self.clone(),
@@ -50,10 +47,7 @@ where
 }
 
 #[tonic::async_trait]
-impl<C: Connection + SqlConnection + Sync + 'static> HealthCheck for SqlHealthCheck<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> HealthCheck for SqlHealthCheck<C> {
     async fn run(&self) -> Result<(), String> {
         let pool = &self.store.connections;
         let has_worked = || pool.idle_time() < RECENT_WORK;
@@ -80,10 +74,7 @@ where
     }
 }
 
-impl<C: Connection + SqlConnection + Sync + 'static> SqlHealthCheck<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> SqlHealthCheck<C> {
     /// Has the pool check the server on one of its connections.
     async fn check_connection(&self) -> Result<ServerAccess, sqlx::Error> {
         let pool = self.store.connections.clone();

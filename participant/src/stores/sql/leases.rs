@@ -7,10 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sqlx::Connection;
 use synod_participant_core::relay::{Partitions, QueueMember};
 
-use super::connection::{QueryResult, SqlConnection, SqlValue};
+use super::connection::{QueryResult, SqlConnection, SqlValue, SqlxConnection};
 use super::dialect::Dialect;
 use super::pool::ConnectionPool;
 use super::pool::timeouts::with_timeout;
@@ -31,10 +30,7 @@ trait LeaseConnection: Send + Sync {
 }
 
 #[tonic::async_trait]
-impl<C: Connection + SqlConnection + Sync + 'static> LeaseConnection for Arc<ConnectionPool<C>>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> LeaseConnection for Arc<ConnectionPool<C>> {
     /// The server needs no check. Leases expire on one that is no longer the primary, and the work that is then due checks it.
     async fn run(&self, script: String) -> Result<QueryResult, sqlx::Error> {
         let mut connection = self.acquire_for_lease().await?;
@@ -80,14 +76,11 @@ impl LeaseTable for SqlLeases {
 }
 
 impl SqlLeases {
-    pub(in crate::stores) fn new<C: Connection + SqlConnection + Sync + 'static>(
+    pub(in crate::stores) fn new<C: SqlxConnection>(
         connections: Arc<ConnectionPool<C>>,
         tables: SystemTables,
         dialect: &'static Dialect,
-    ) -> Arc<Self>
-    where
-        C::Options: Sync,
-    {
+    ) -> Arc<Self> {
         Arc::new(Self {
             connection: Box::new(connections),
             tables,

@@ -1,21 +1,17 @@
 //! The [ledger](crate::ledger) of an SQL database.
 
-use sqlx::Connection;
 use synod_participant_core::loss::{MarkerTimes, ServerId};
 use synod_proto::ids::{BranchId, Gtid, UnixMillis};
 
 use super::commit_marker;
 use crate::ledger::LedgerTables;
 use crate::resource::ResourceError;
-use crate::stores::sql::connection::{SqlConnection, SqlValue};
+use crate::stores::sql::connection::{SqlValue, SqlxConnection};
 use crate::stores::sql::database::{SqlStore, SystemDatabase as _};
 use crate::stores::sql::messages::steps;
 
 #[tonic::async_trait]
-impl<C: Connection + SqlConnection + Sync + 'static> LedgerTables for SqlStore<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> LedgerTables for SqlStore<C> {
     fn server(&self) -> ServerId {
         self.server_check.last_server()
     }

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use sqlx::Connection;
 use synod_participant_core::step::StepId;
 use synod_participant_core::step::barrier::StepState;
 use synod_proto::ids::{BranchId, MessageId, UnixMillis};
@@ -18,7 +17,7 @@ use crate::outbox::store::{Side, source_of};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{BranchContext, ResourceError};
 use crate::steps::barrier_store::BarrierRow;
-use crate::stores::sql::connection::{SqlConnection, SqlValue};
+use crate::stores::sql::connection::{SqlValue, SqlxConnection};
 use crate::stores::sql::database::{SqlStore, SystemDatabase as _};
 use crate::stores::sql::dialect::Dialect;
 #[cfg(feature = "agent")]
@@ -232,10 +231,7 @@ impl BarrierSql {
     }
 }
 
-impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> SqlStore<C> {
     /// See [`ScriptStore::find_applied`]. `select_rows` has no placeholders, and returns the index and the digest of each of
     /// the `count` messages that has been applied.
     pub(in crate::stores) async fn find_applied(

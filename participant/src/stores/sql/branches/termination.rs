@@ -9,10 +9,9 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use sqlx::Connection;
 use tokio::time::Instant;
 
-use crate::stores::sql::connection::{QueryResult, SqlConnection};
+use crate::stores::sql::connection::{QueryResult, SqlxConnection};
 use crate::stores::sql::database::{SqlStore, SystemDatabase as _};
 use crate::stores::sql::pool::QueryFuture;
 use crate::stores::sql::pool::timeouts::timeout_error;
@@ -46,10 +45,7 @@ fn is_unknown_connection(error: &sqlx::Error) -> bool {
     error.is_some_and(|error| error.number() == 1094)
 }
 
-impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> SqlStore<C> {
     /// Runs queries that look for connections or terminate them, on a reserved connection.
     pub(in crate::stores) async fn check<T>(
         &self,

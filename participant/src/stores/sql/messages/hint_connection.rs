@@ -6,7 +6,7 @@ use std::time::Duration;
 use sqlx::Connection;
 use tokio::time::Instant;
 
-use crate::stores::sql::connection::SqlConnection;
+use crate::stores::sql::connection::SqlxConnection;
 use crate::stores::sql::database::SqlStore;
 use crate::stores::sql::pool::slots::PoolSlot;
 
@@ -20,10 +20,7 @@ pub(in crate::stores) struct HintPermit<'a, C: Connection> {
     _slot: PoolSlot,
 }
 
-impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> SqlStore<C> {
     /// Returns `None` if the process or the server has no connection to spare.
     pub(in crate::stores) async fn hint_permit(&self) -> Option<HintPermit<'_, C>> {
         let pool = &self.messaging_connections;
@@ -42,10 +39,7 @@ where
     }
 }
 
-impl<C: Connection + SqlConnection + Sync + 'static> HintPermit<'_, C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> HintPermit<'_, C> {
     /// Returns the options of the latest login, with the current credentials.
     pub(in crate::stores) fn connect_options(&self) -> C::Options {
         self.store.connections.connector.current_options()

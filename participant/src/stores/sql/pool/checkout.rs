@@ -4,7 +4,6 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use sqlx::Connection;
 use synod_participant_core::loss::ServerId;
 use tokio::time::Instant;
 
@@ -15,7 +14,7 @@ use super::timeouts::{
 use super::{CHECK_INTERVAL, ConnectionPool, PooledConnection};
 use crate::error::sql::is_connection_limit;
 use crate::ledger::OTHER_SERVER;
-use crate::stores::sql::connection::SqlConnection;
+use crate::stores::sql::connection::SqlxConnection;
 
 /// Time between connection attempts while the server refuses them because of a connection limit.
 const REFUSAL_BACKOFF: Duration = Duration::from_millis(500);
@@ -172,10 +171,7 @@ impl<C> PoolState<C> {
     }
 }
 
-impl<C: Connection + SqlConnection + 'static> ConnectionPool<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> ConnectionPool<C> {
     /// Returns an idle connection or a new one. If the server refuses a new one, waits for an existing one until
     /// the acquire timeout has passed `since` the given time. After a login has timed out, looks for an idle connection again.
     pub(super) async fn checkout(

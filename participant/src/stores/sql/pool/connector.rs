@@ -17,7 +17,7 @@ use crate::confinement;
 use crate::error::sql::{is_connection_limit, is_rejected_login};
 use crate::error::text::explain_certificate;
 use crate::resource::ResourceError;
-use crate::stores::sql::connection::SqlConnection;
+use crate::stores::sql::connection::SqlxConnection;
 use crate::url_parameters::UrlError;
 
 /// How often the URL is read without a login. The sqlx pool has no hook that runs before it connects.
@@ -110,7 +110,7 @@ struct PoolTarget<C: Connection> {
     options: Arc<C::Options>,
 }
 
-impl<C: Connection + SqlConnection + 'static> DatabaseConnector<C> {
+impl<C: SqlxConnection> DatabaseConnector<C> {
     pub(in crate::stores) fn from_pool(
         driver: LoginProtocol<C>,
         pool: &Pool<C::Database>,

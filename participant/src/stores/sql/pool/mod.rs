@@ -25,7 +25,7 @@ use synod_proto::ids::BranchId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::connection::{QueryResult, SqlConnection, SqlValue};
+use super::connection::{QueryResult, SqlConnection, SqlValue, SqlxConnection};
 use super::time::remaining_ms;
 use crate::ledger::admits_server;
 use crate::resource::{BranchContext, ResourceError};
@@ -128,10 +128,7 @@ fn is_lost(error: &sqlx::Error) -> bool {
     ["57P", "08", "70100"].iter().any(|lost| code.starts_with(lost))
 }
 
-impl<C: Connection + SqlConnection + 'static> ConnectionPool<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> ConnectionPool<C> {
     pub(in crate::stores) fn new(
         connector: Arc<DatabaseConnector<C>>,
         session_sql: SessionSql<C>,
@@ -371,10 +368,7 @@ pub(in crate::stores) struct PooledConnection<C: Connection> {
     slot: Option<PoolSlot>,
 }
 
-impl<C: Connection + SqlConnection + 'static> PooledConnection<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> PooledConnection<C> {
     /// Releases the slot of a connection that holds a prepared branch.
     #[cfg(feature = "mysql")]
     pub(in crate::stores) fn pin(&mut self) {
@@ -572,10 +566,7 @@ impl<C: Connection> Drop for PooledConnection<C> {
     }
 }
 
-impl<C: Connection + SqlConnection + 'static> SqlConnection for PooledConnection<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> SqlConnection for PooledConnection<C> {
     fn run(&mut self, sql: String, values: Vec<SqlValue>) -> BoxFuture<'_, Result<QueryResult, sqlx::Error>> {
         let (connection, probe) = self.split();
         Box::pin(probe.watch(connection.run(sql, values)))
@@ -594,10 +585,7 @@ struct StatementProbe<'c, C: Connection> {
     is_silent: &'c mut bool,
 }
 
-impl<C: Connection + SqlConnection + 'static> StatementProbe<'_, C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> StatementProbe<'_, C> {
     /// Awaits the statement, and fails with an I/O error, which means an unknown result, if the connection is silent.
     async fn watch<T>(
         self,

@@ -5,19 +5,18 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use sqlx::Connection;
 
 use super::connector::describe;
 use super::timeouts::{is_timeout, within_connect_timeout};
 use super::url::{Host, LoginProtocol};
 use crate::error::sql::is_connection_limit;
 use crate::spawn_on_drop::spawn_on_drop;
-use crate::stores::sql::connection::{SqlConnection, SqlValue};
+use crate::stores::sql::connection::{SqlValue, SqlxConnection};
 
 /// Time after which the next host is tried as well, so that a silent one does not hold it up (RFC 8305, section 5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(500);
 
-impl<C: Connection + SqlConnection + 'static> LoginProtocol<C> {
+impl<C: SqlxConnection> LoginProtocol<C> {
     /// Tries the hosts in order, each for at most `timeout`. The error names the problem of each.
     pub(super) async fn find_primary(
         self,

@@ -7,14 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use sqlx::Connection;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::ConnectionPool;
 use super::checkout::Purpose;
 use crate::error::sql::is_connection_limit;
 use crate::spawn_on_drop::spawn_on_drop;
-use crate::stores::sql::connection::SqlConnection;
+use crate::stores::sql::connection::SqlxConnection;
 
 /// Age at which a statement is first probed, and the minimum time between two probes of one pool.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,10 +45,7 @@ struct ProbeResult {
     is_running: BTreeMap<u64, bool>,
 }
 
-impl<C: Connection + SqlConnection + 'static> ConnectionPool<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> ConnectionPool<C> {
     /// Awaits a statement on the connection with the given id. Returns `None` if the connection is silent, in
     /// which case the statement may or may not have run.
     pub(super) async fn unless_silent<T>(

@@ -10,13 +10,12 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::FutureExt as _;
-use sqlx::Connection;
 
 use super::PooledConnection;
 use super::timeouts::with_timeout;
 use crate::random::random_u64;
 use crate::resource::ResourceError;
-use crate::stores::sql::connection::{QueryResult, SqlConnection, SqlValue};
+use crate::stores::sql::connection::{QueryResult, SqlConnection, SqlValue, SqlxConnection};
 use crate::stores::sql::isolation::Isolation;
 use crate::stores::sql::statement::Statement;
 use crate::stores::sql::tables::SystemTables;
@@ -110,10 +109,7 @@ async fn run_with_nonce(
     result.rows.last().map(drop).ok_or_else(out_of_sync)
 }
 
-impl<C: Connection + SqlConnection + 'static> PooledConnection<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> PooledConnection<C> {
     /// Like [`run_verified`], after work that is to be kept. Convert the error with [`work_error`].
     pub(in crate::stores) async fn run_after_work(&mut self, script: &str) -> Result<(), sqlx::Error> {
         self.run_after_work_with(|_, nonce| format!("{script} SELECT {nonce}"))

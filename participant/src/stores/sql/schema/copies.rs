@@ -1,13 +1,11 @@
 //! Detects that an SQL database is a copy, and gives a copy its own identity.
 
-use sqlx::Connection;
-
 use super::audit_log;
 use super::rebind::check_no_other_connections;
 use crate::random::random_id;
 use crate::resource::{ResourceError, ResourceManager};
 use crate::stores::copies::copy_error;
-use crate::stores::sql::connection::{QueryResult, SqlConnection, SqlValue};
+use crate::stores::sql::connection::{QueryResult, SqlValue, SqlxConnection};
 use crate::stores::sql::database::{SqlStore, SystemDatabase};
 use crate::stores::sql::statement::statement;
 use crate::stores::{Identify, Provenance, RESTORE_COUNT_KEY};
@@ -30,10 +28,7 @@ impl DatabaseLocation {
     }
 }
 
-impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> SqlStore<C> {
     /// See [`ResourceManager::location`]. Records a rename or a restore, since a later copy could take the previous name.
     pub(in crate::stores) async fn location(&self) -> Result<String, ResourceError> {
         let found = self.locate().await?;

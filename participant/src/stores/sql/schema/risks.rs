@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use sqlx::Connection;
 
 use crate::resource::ResourceError;
 use crate::risk::{self, Acceptance, AcceptanceTable, Acceptances, Finding, RiskMonitor, RiskWatch, Usage};
-use crate::stores::sql::connection::{QueryResult, SqlConnection, SqlValue};
+use crate::stores::sql::connection::{QueryResult, SqlValue, SqlxConnection};
 use crate::stores::sql::database::{SqlStore, SystemDatabase as _};
 use crate::stores::sql::dialect::Dialect;
 use crate::stores::sql::pool::timeouts::with_timeout;
@@ -18,10 +17,7 @@ pub(in crate::stores) const SELECT_ACCEPTANCES: &str = "SELECT kind, topic, cons
 /// Returns the risks of a connection's server.
 pub(in crate::stores) type InspectServer<C> = fn(&mut C) -> BoxFuture<'_, Result<Vec<Finding>, sqlx::Error>>;
 
-impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> SqlStore<C> {
     /// Lets a usage of the server begin, and watches its risks. `usage` is told whether the database is bound.
     pub(in crate::stores) async fn admit_usage(
         self: &Arc<Self>,
@@ -50,10 +46,7 @@ where
 }
 
 #[tonic::async_trait]
-impl<C: Connection + SqlConnection + Sync + 'static> AcceptanceTable for SqlStore<C>
-where
-    C::Options: Sync,
-{
+impl<C: SqlxConnection> AcceptanceTable for SqlStore<C> {
     fn monitor(&self) -> &RiskMonitor {
         &self.risks
     }
