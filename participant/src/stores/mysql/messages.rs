@@ -19,8 +19,10 @@ use crate::stores::sql::{
     with_timeout,
 };
 
-/// What a role needs to publish and to fence.
-pub(super) const GRANTS: &str = "GRANT SELECT, INSERT, UPDATE, DELETE ON <schema>.* TO <role>";
+/// Returns what a role needs to publish and to fence.
+pub(super) fn grants(schema: &str) -> String {
+    format!("GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.* TO <role>")
+}
 
 impl FencingStore for MySqlDatabase {
     async fn record_token(
@@ -34,7 +36,7 @@ impl FencingStore for MySqlDatabase {
         let recording = async {
             // After a failure, the transaction inserts the row itself, which is as safe.
             let _is_inserted = row_locks::insert_fence(&**store, name).await;
-            store.tables.run_in_work(tx, GRANTS, record).await
+            store.tables.run_in_work(tx, grants, record).await
         };
         let terminate_older = || termination::terminate_older_sql(&store.tables, name, token);
         let highest = store.await_fence(name, recording, terminate_older).await?;

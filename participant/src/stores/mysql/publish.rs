@@ -8,7 +8,7 @@ use synod_proto::ids::MessageId;
 
 use super::dialect::DIALECT;
 use super::message_sql::MySqlMessageSql;
-use super::messages::GRANTS;
+use super::messages::grants;
 use super::{MySqlDatabase, row_locks};
 use crate::error::sql::{read_cause, server_code};
 use crate::outbox::store::sealed::Sealed;
@@ -101,7 +101,7 @@ impl MySqlDatabase {
             .inner
             .sql_store
             .tables
-            .run_in_work(tx, GRANTS, statements)
+            .run_in_work(tx, grants, statements)
             .await;
         let found = found.map_err(|error| self.publish_error(error))?;
         let mut routes = BTreeMap::<_, Vec<_>>::new();

@@ -37,7 +37,7 @@ impl PostgresOptions {
     pub fn ddl(&self, login: Option<&str>) -> String {
         let name = self.schema.as_deref().unwrap_or(DEFAULT_SCHEMA);
         let schema = quoted(name);
-        let objects = SystemTables::new(&DIALECT, name, &schema).sql(&self.migrations().script());
+        let objects = SystemTables::new(&DIALECT, name, &schema).migration_sql(&self.migrations().script());
         let publisher = commented_publisher_grants(&schema);
         let Some(role) = self.role.as_deref().map(quoted) else {
             let grants = login.map_or_else(String::new, |login| login_grants(&schema, &quoted(login)));
@@ -65,13 +65,12 @@ fn login_grants(schema: &str, login: &str) -> String {
 
 /// The routines run with their caller's privileges. These grants let a role neither read nor delete a message.
 fn commented_publisher_grants(schema: &str) -> String {
-    let text = format!(
-        "\nFor another role that publishes, directly or by firing a trigger:\n\
-         GRANT USAGE ON SCHEMA {schema} TO publisher;\n\
-         GRANT EXECUTE ON ALL ROUTINES IN SCHEMA {schema} TO publisher;\n\
-         GRANT SELECT ON {schema}.synod_resource, {schema}.synod_outbox_subscription TO publisher;\n\
-         GRANT INSERT ON {schema}.synod_outbox TO publisher;\n\
-         GRANT USAGE ON SEQUENCE {schema}.synod_outbox_sequence_seq TO publisher;"
-    );
-    text.replace('\n', "\n-- ") + "\n"
+    format!(
+        "\n-- For another role that publishes, directly or by firing a trigger:\n\
+         -- GRANT USAGE ON SCHEMA {schema} TO publisher;\n\
+         -- GRANT EXECUTE ON ALL ROUTINES IN SCHEMA {schema} TO publisher;\n\
+         -- GRANT SELECT ON {schema}.synod_resource, {schema}.synod_outbox_subscription TO publisher;\n\
+         -- GRANT INSERT ON {schema}.synod_outbox TO publisher;\n\
+         -- GRANT USAGE ON SEQUENCE {schema}.synod_outbox_sequence_seq TO publisher;\n"
+    )
 }

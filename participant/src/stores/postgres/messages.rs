@@ -17,8 +17,11 @@ use crate::stores::sql::{
     work_error,
 };
 
-const FENCE_GRANTS: &str =
-    "GRANT USAGE ON SCHEMA <schema> TO <role>; GRANT SELECT, INSERT, UPDATE ON synod_fence TO <role>";
+fn fence_grants(schema: &str) -> String {
+    format!(
+        "GRANT USAGE ON SCHEMA {schema} TO <role>; GRANT SELECT, INSERT, UPDATE ON {schema}.synod_fence TO <role>"
+    )
+}
 
 impl FencingStore for PostgresDatabase {
     async fn record_token(
@@ -36,7 +39,7 @@ impl FencingStore for PostgresDatabase {
                 nonce
             )]
         };
-        let recording = store.tables.run_in_work(tx, FENCE_GRANTS, record);
+        let recording = store.tables.run_in_work(tx, fence_grants, record);
         let terminate_older = || termination::terminate_older_sql(&self.inner.options, name, token);
         let highest = store.await_fence(name, recording, terminate_older).await?;
         Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))

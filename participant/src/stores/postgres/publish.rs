@@ -15,9 +15,14 @@ use crate::stores::sql::{
     published_values, statement, time_value,
 };
 
-const PUBLISH_GRANTS: &str = "GRANT USAGE ON SCHEMA <schema> TO <role>; GRANT INSERT ON synod_outbox TO <role>; \
-     GRANT SELECT ON synod_outbox_subscription TO <role>; GRANT USAGE ON synod_outbox_sequence_seq TO <role>; \
-     GRANT EXECUTE ON FUNCTION synod_lock_key, synod_lock_keys TO <role>";
+fn publish_grants(schema: &str) -> String {
+    format!(
+        "GRANT USAGE ON SCHEMA {schema} TO <role>; GRANT INSERT ON {schema}.synod_outbox TO <role>; \
+         GRANT SELECT ON {schema}.synod_outbox_subscription TO <role>; \
+         GRANT USAGE ON {schema}.synod_outbox_sequence_seq TO <role>; \
+         GRANT EXECUTE ON FUNCTION {schema}.synod_lock_key, {schema}.synod_lock_keys TO <role>"
+    )
+}
 
 impl Sealed for PostgresDatabase {}
 
@@ -66,7 +71,7 @@ impl OutboxStore for PostgresDatabase {
         let publish = |nonce: u64| vec![statement!("? RETURNING ?::bigint", publish, nonce)];
         match store
             .tables
-            .run_in_work(tx, PUBLISH_GRANTS, publish)
+            .run_in_work(tx, publish_grants, publish)
             .await?
             .rows
             .len()
@@ -131,7 +136,7 @@ impl OutboxStore for PostgresDatabase {
                 nonce
             )]
         };
-        let published = store.tables.run_in_work(tx, PUBLISH_GRANTS, publish).await?;
+        let published = store.tables.run_in_work(tx, publish_grants, publish).await?;
         match published.value().map_or("", SqlValue::text) {
             "" => Ok(()),
             topic => Err(PublishError::NoRoute {

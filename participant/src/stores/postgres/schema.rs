@@ -157,7 +157,7 @@ async fn check_routines(
     let schema = tables.quoted_schema();
     let mut differing = None;
     for Routine { name, body } in routines(migrations) {
-        let body = normalized(&tables.sql(body));
+        let body = normalized(&tables.migration_sql(body));
         let has_name = |row: &[SqlValue; 4]| row[0].text() == name;
         let unchanged = found
             .iter()

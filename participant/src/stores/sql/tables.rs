@@ -11,8 +11,7 @@ use crate::random::random_id;
 use crate::resource::{ResourceError, ResourceIdentity};
 
 /// Synod's system tables in one schema. Statements use unqualified `synod_…` names, which are qualified
-/// before execution because the user's transaction may have a different search path. Another name is qualified as
-/// `<schema>.name`.
+/// before execution because the user's transaction may have a different search path.
 #[derive(Clone)]
 pub(crate) struct SystemTables {
     dialect: &'static Dialect,
@@ -54,7 +53,12 @@ impl SystemTables {
             }
             sql.push_str(part);
         }
-        sql.replace("<schema>", self.quoted_schema())
+        sql
+    }
+
+    /// Like [`sql`](Self::sql) for the text of a migration, which qualifies its other names as `<schema>.name`.
+    pub(in crate::stores) fn migration_sql(&self, source: &str) -> String {
+        self.sql(source).replace("<schema>", self.quoted_schema())
     }
 
     pub(crate) async fn run(

@@ -175,11 +175,11 @@ pub(in crate::stores) fn is_deallocated(error: &sqlx::Error) -> bool {
 
 impl SystemTables {
     /// Runs statements in the middle of the application's work, and under its role. Each row of the last one ends with
-    /// the nonce that `statements` is given. `grants` is the SQL that lets `<role>` run them.
+    /// the nonce that `statements` is given. `grants` takes the quoted schema, and returns the grants that they need.
     pub(in crate::stores) async fn run_in_work(
         &self,
         connection: &mut impl SqlConnection,
-        grants: &str,
+        grants: fn(&str) -> String,
         statements: impl FnOnce(u64) -> Vec<Statement>,
     ) -> Result<QueryResult, ResourceError> {
         let nonce = new_nonce();
@@ -190,7 +190,7 @@ impl SystemTables {
             Err(error) if matches!(error_code(&error).as_deref(), Some("42501" | "1142")) => {
                 Err(ResourceError::Invalid(format!(
                     "{error}; the transaction's current role needs these privileges: {}",
-                    self.sql(grants)
+                    grants(self.quoted_schema())
                 )))
             }
             result => Ok(result?),

@@ -4,6 +4,9 @@
 //! `oldest_compatible_N`, the lowest version that a build must know to use the tables afterwards. The values are the
 //! columns' defaults, so a dump of the schema alone keeps them, and the row can always be inserted again.
 //!
+//! The placeholders `<checksum>` and `<schema>` must stay in the files of the migrations and of MySQL's procedures, because
+//! databases have recorded the checksums of those files. No other SQL has such placeholders.
+//!
 //! # Adding a migration
 //! A released migration is never edited. `tests/databases/src/next_migration` has examples of a new one, which must:
 //! - end by adding its two columns, with `'<checksum>'` as the first default;
@@ -160,7 +163,9 @@ impl<'a> Migrator<'a> {
             },
         };
         let version = applied_count + 1;
-        let script = self.tables.sql(&with_checksum(self.migrations.0[applied_count]));
+        let script = self
+            .tables
+            .migration_sql(&with_checksum(self.migrations.0[applied_count]));
         match connection.run_script(script).await {
             Ok(_) => Ok(MigrationAttempt::Completed),
             Err(error) if error_code(&error).is_some_and(|code| BLOCKED_CODES.contains(&&*code)) => {
