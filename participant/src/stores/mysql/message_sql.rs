@@ -5,7 +5,7 @@
 
 use std::fmt::Write as _;
 
-use super::transaction_sql::set_lock_timeouts;
+use super::server::set_lock_timeouts;
 use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::{Failure, MAX_READ_BYTES, Partitions, Queue, ReadRequest, RowId};
 use crate::stores::sql::{

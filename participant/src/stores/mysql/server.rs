@@ -14,6 +14,15 @@ use crate::stores::sql::{CheckSettings, DataLossPolicy, ServerAccess, SqlConnect
 pub(super) const IS_READ_ONLY: &str =
     "(CONCAT(@@GLOBAL.read_only) NOT IN ('0', 'OFF') OR @@GLOBAL.innodb_read_only)";
 
+/// The session variables that limit a wait for a lock: InnoDB's row locks, and metadata and table locks. None applies to
+/// `GET_LOCK`, which takes its timeout as an argument.
+pub(super) const LOCK_TIMEOUTS: [&str; 2] = ["innodb_lock_wait_timeout", "lock_wait_timeout"];
+
+/// Returns the assignments that limit each wait for a lock to this many seconds.
+pub(super) fn set_lock_timeouts(seconds: u64) -> String {
+    LOCK_TIMEOUTS.map(|name| format!("{name} = {seconds}")).join(", ")
+}
+
 /// What a database is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Usage {

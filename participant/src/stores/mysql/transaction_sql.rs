@@ -8,7 +8,7 @@ use synod_proto::ids::BranchId;
 
 use super::dialect::DIALECT;
 use super::flavor::Flavor;
-use super::server::IS_READ_ONLY;
+use super::server::{IS_READ_ONLY, LOCK_TIMEOUTS, set_lock_timeouts};
 use super::{termination, xid};
 use crate::stores::sql::ConnectionOwner::{self, Application, Library};
 use crate::stores::sql::{
@@ -37,10 +37,6 @@ const FORBID_OTHER_WRITES: &str = "SET SESSION TRANSACTION READ ONLY; START TRAN
 
 /// Undoes [`NO_AUTOCOMMIT`] and [`FORBID_OTHER_WRITES`].
 const ALLOW_OTHER_WRITES: &str = "SET autocommit = 1; SET SESSION TRANSACTION READ WRITE";
-
-/// The session variables that limit a wait for a lock: InnoDB's row locks, and metadata and table locks. None applies to
-/// `GET_LOCK`, which takes its timeout as an argument.
-const LOCK_TIMEOUTS: [&str; 2] = ["innodb_lock_wait_timeout", "lock_wait_timeout"];
 
 /// The session variables that change what a statement does, by the type of their value. The server has no statement that
 /// resets them all.
@@ -311,11 +307,6 @@ impl TransactionSql {
             ),
         }
     }
-}
-
-/// Returns the assignments that limit each wait for a lock to this many seconds.
-pub(super) fn set_lock_timeouts(seconds: u64) -> String {
-    LOCK_TIMEOUTS.map(|name| format!("{name} = {seconds}")).join(", ")
 }
 
 /// Returns the name of the lock that an application's branch holds if its first read takes a snapshot for all later ones.
