@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
-use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::pool::ApplicationPool;
@@ -17,7 +16,7 @@ use crate::resource::{
 };
 use crate::stores::sql::enlistment::Fingerprints;
 use crate::stores::sql::scripts::Scripts;
-use crate::stores::sql::{Enlistment, Fingerprint, remaining_ms};
+use crate::stores::sql::{Enlistment, Fingerprint, before_deadline, remaining_ms};
 
 /// A database whose branches and handlers run on the application's own pool. Use it wherever a store is expected: attach it, and
 /// give it to the builders of an outbox, an inbox, steps and a barrier. Cheap to clone.
@@ -113,14 +112,6 @@ impl<S: SqlDatabase> TransactionIdentity<S> {
 
 fn time_left(context: &BranchContext) -> Duration {
     Duration::from_millis(remaining_ms(context))
-}
-
-async fn before_deadline<T>(
-    context: &BranchContext,
-    work: impl Future<Output = Result<T, ResourceError>>,
-) -> Result<T, ResourceError> {
-    let result = timeout(time_left(context), work).await;
-    result.unwrap_or(Err(ResourceError::DeadlineExceeded))
 }
 
 impl<S: SqlDatabase, D: Driver> ResourceManager for DriverDatabase<S, D> {

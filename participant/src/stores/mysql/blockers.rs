@@ -14,10 +14,9 @@ use synod_proto::history::Blocker;
 use synod_proto::ids::BranchId;
 use tokio::time::Instant;
 
-use super::MySqlDatabase;
+use super::MySqlInner;
 use super::flavor::Flavor;
 use super::process_list::client_of;
-use crate::resource::ResourceManager as _;
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, gtid_hex, local_session};
 
@@ -67,8 +66,8 @@ pub(super) fn lock_name(branch: &BranchId) -> String {
     format!("synod.{}.{:x}", gtid_hex(branch.gtid), branch.call.0)
 }
 
-impl MySqlDatabase {
-    pub(super) async fn find_blocker(&self, branch: BranchId) -> Option<Blocker> {
+impl MySqlInner {
+    pub(super) async fn find_blocker(self: &Arc<Self>, branch: BranchId) -> Option<Blocker> {
         let mut candidates = self.note_slow(branch);
         let database = self.clone();
         // The caller is cancelled when its transaction ends, which would close the connection.
@@ -86,7 +85,7 @@ impl MySqlDatabase {
                 ));
             }
             let prepared = database
-                .in_doubt()
+                .list()
                 .await
                 .ok()?
                 .into_iter()
@@ -117,7 +116,6 @@ impl MySqlDatabase {
             }
             let is_ours = format!("SELECT IS_USED_LOCK('synod.open.{holder}') IS NOT NULL");
             let is_ours = database
-                .inner
                 .sql_store
                 .run_check(is_ours)
                 .await
@@ -126,7 +124,6 @@ impl MySqlDatabase {
                 .next()?
                 == 1;
             let asking = database
-                .inner
                 .sql_store
                 .check(|connection| client_of(connection, holder));
             let (user, program) = asking.await.ok()?;
@@ -142,15 +139,15 @@ impl MySqlDatabase {
 
     /// Returns a recent list, which is empty if its query has failed.
     async fn connection_waits(&self) -> Arc<ConnectionWaits> {
-        let mut latest = self.inner.blockers.waits.lock().await;
+        let mut latest = self.blockers.waits.lock().await;
         if let Some((_, waits)) = latest.as_ref().filter(|(expiry, _)| Instant::now() < *expiry) {
             return waits.clone();
         }
-        let query = match self.inner.flavor {
+        let query = match self.flavor {
             Flavor::MySql => MYSQL_WAITS,
             Flavor::MariaDb => MARIADB_WAITS,
         };
-        let (ttl, rows) = match self.inner.sql_store.run_check(query.to_owned()).await {
+        let (ttl, rows) = match self.sql_store.run_check(query.to_owned()).await {
             Ok(result) => (LIST_TTL, result.rows),
             Err(sqlx::Error::Database(error)) => {
                 tracing::info!(%error, "the console cannot name every blocking session; deadlock detection is not affected");
@@ -168,7 +165,6 @@ impl MySqlDatabase {
     /// Returns all slow branches.
     fn note_slow(&self, branch: BranchId) -> BTreeSet<BranchId> {
         let mut slow = self
-            .inner
             .blockers
             .slow_branches
             .lock()
@@ -190,14 +186,6 @@ impl MySqlDatabase {
             "SELECT {}",
             Vec::from_iter(branches.into_iter().map(column)).join(", ")
         );
-        Some(
-            self.inner
-                .sql_store
-                .run_check(select)
-                .await
-                .ok()?
-                .integers()
-                .collect(),
-        )
+        Some(self.sql_store.run_check(select).await.ok()?.integers().collect())
     }
 }

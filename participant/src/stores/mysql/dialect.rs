@@ -5,12 +5,12 @@ use crate::stores::sql::Dialect;
 
 pub(super) static DIALECT: Dialect = Dialect {
     begin: "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRANSACTION",
-    bytes: ("x'", "'"),
-    text: ("_utf8mb4 x'", "'"),
+    bytes: |hex| format!("x'{hex}'"),
+    text: |hex| format!("_utf8mb4 x'{hex}'"),
     name: |text| text.as_bytes().into(),
     lease_settings: "",
     may_delete_range: false,
-    insert_if_absent: ("INSERT IGNORE INTO", ""),
+    insert_if_absent: |row| format!("INSERT IGNORE INTO {row}"),
     on_conflict: |_| "ON DUPLICATE KEY UPDATE".to_owned(),
     // An ordinary role cannot tell which transactions are open. Tombstones are rare, since a commit checks no constraint.
     is_prunable: "NOT is_tombstone",

@@ -73,16 +73,22 @@ impl Flavor {
         }
     }
 
-    /// Returns a script that fails if each statement commits on its own, and the number of its error.
-    pub(super) fn require_transaction_sql(self) -> (&'static str, u16) {
+    /// Returns a script that fails with [`no_transaction_error`](Self::no_transaction_error) if each statement commits on its own.
+    pub(super) fn require_transaction_sql(self) -> &'static str {
         match self {
             // No variable shows a transaction, but a savepoint lasts only inside one.
-            Self::MySql => ("SAVEPOINT synod$probe; RELEASE SAVEPOINT synod$probe", 1305),
+            Self::MySql => "SAVEPOINT synod$probe; RELEASE SAVEPOINT synod$probe",
             // A savepoint would fail after a read of an Aria table.
-            Self::MariaDb => (
-                "SET @synod.unused = IF(@@in_transaction OR NOT @@autocommit, 0, (SELECT 1 UNION SELECT 2))",
-                1242,
-            ),
+            Self::MariaDb => {
+                "SET @synod.unused = IF(@@in_transaction OR NOT @@autocommit, 0, (SELECT 1 UNION SELECT 2))"
+            }
+        }
+    }
+
+    pub(super) fn no_transaction_error(self) -> u16 {
+        match self {
+            Self::MySql => 1305,
+            Self::MariaDb => 1242,
         }
     }
 

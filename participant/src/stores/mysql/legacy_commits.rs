@@ -8,10 +8,10 @@ use synod_proto::ids::Gtid;
 
 use super::dialect::DIALECT;
 use super::flavor::Flavor;
-use super::phase_two::UNKNOWN_XID;
+use super::phase_two::{ListedBranch, UNKNOWN_XID};
 use super::{MySqlInner, error_number, xid};
-use crate::resource::{BranchContext, ResourceError};
-use crate::stores::sql::{BranchName, PooledConnection, SqlConnection as _, SqlValue, with_timeout};
+use crate::resource::ResourceError;
+use crate::stores::sql::{PooledConnection, SqlConnection as _, SqlValue, with_timeout};
 
 const UNKNOWN_COLUMN: u16 = 1054;
 
@@ -21,12 +21,12 @@ impl MySqlInner {
     pub(super) async fn complete_legacy_commits(
         &self,
         connection: &mut PooledConnection<MySqlConnection>,
-        listed: &mut Vec<(BranchContext, BranchName, u64)>,
+        listed: &mut Vec<ListedBranch>,
     ) -> Result<(), ResourceError> {
         if self.flavor != Flavor::MariaDb || listed.is_empty() {
             return Ok(());
         }
-        let keys = Vec::from_iter(listed.iter().map(|(context, ..)| marker_key(context.branch.gtid)));
+        let keys = Vec::from_iter(listed.iter().map(|one| marker_key(one.context.branch.gtid)));
         let select = self.sql_store.tables.sql(&format!(
             "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED; \
              SELECT gtid FROM synod_branch WHERE gtid IN ({}) AND NOT is_tombstone LIMIT {}",
@@ -39,13 +39,11 @@ impl MySqlInner {
             found => found?,
         };
         for [key] in markers.into_arrays() {
-            let is_marked = |(context, ..): &(BranchContext, _, _)| {
-                marker_key(context.branch.gtid).bytes() == key.bytes()
-            };
+            let is_marked = |one: &ListedBranch| marker_key(one.context.branch.gtid).bytes() == key.bytes();
             let Some(index) = listed.iter().position(is_marked) else {
                 continue;
             };
-            let xid = xid(&listed.remove(index).1);
+            let xid = xid(&listed.remove(index).name);
             match with_timeout(connection.run_script(format!("XA COMMIT {xid}"))).await {
                 Ok(_) => tracing::warn!(
                     %xid,

@@ -94,7 +94,7 @@ impl MySqlInner {
         ids: &str,
     ) -> Result<LockOwners, ResourceError> {
         let listed = self.list_unchecked(connection).await?;
-        let prepared = BTreeSet::from_iter(listed.iter().map(|(context, ..)| context.branch));
+        let prepared = BTreeSet::from_iter(listed.iter().map(|listed| listed.context.branch));
         if prepared.is_empty() {
             return Ok(LockOwners::new());
         }

@@ -460,7 +460,7 @@ impl ResourceManager for MySqlDatabase {
         }
         let listed = self.inner.list().await?;
         Ok(
-            match listed.iter().any(|(listed, _, _)| listed.branch == *branch) {
+            match listed.iter().any(|listed| listed.context.branch == *branch) {
                 true => BranchState::Prepared,
                 false => BranchState::Unknown,
             },
@@ -469,8 +469,8 @@ impl ResourceManager for MySqlDatabase {
 
     async fn in_doubt(&self) -> Result<Vec<InDoubtBranch>, ResourceError> {
         let listed = self.inner.list().await?;
-        let in_doubt = listed.into_iter().map(|(context, _, _)| InDoubtBranch {
-            context,
+        let in_doubt = listed.into_iter().map(|listed| InDoubtBranch {
+            context: listed.context,
             // The server does not report the prepare time.
             prepared_at: None,
         });
@@ -488,11 +488,12 @@ impl ResourceManager for MySqlDatabase {
 
     async fn blocker(&self, branch: &BranchId) -> Option<Blocker> {
         if !self.inner.lock_poller.is_enabled() {
-            return self.find_blocker(*branch).await;
+            return self.inner.find_blocker(*branch).await;
         }
         match sql::LockPoller::blocker(&self.inner, *branch).await? {
             // The poll does not identify sessions, but it knows better whether the blocker is a transaction.
             Blocker::Other(_) => self
+                .inner
                 .find_blocker(*branch)
                 .await
                 .filter(|found| matches!(found, Blocker::Other(_))),

@@ -37,6 +37,22 @@ pub(super) struct PreparedBranch {
     pub(super) pinned: Option<PooledConnection<MySqlConnection>>,
 }
 
+/// A prepared branch as the server lists it.
+pub(super) struct ListedBranch {
+    pub(super) context: BranchContext,
+    pub(super) name: BranchName,
+    /// The id of the connection that prepared the branch.
+    prepared_by: u64,
+}
+
+/// The result of finishing a branch without listing it first.
+#[derive(PartialEq, Eq)]
+enum DirectFinish {
+    Applied,
+    /// The branch must be looked up on the server.
+    Inconclusive,
+}
+
 /// Returns the name of the advisory lock that a process holds while it checks that a connection still has a
 /// prepared branch and then kills it. The connection's owner may finish the branch between those two steps. If
 /// it then finds this lock taken, it closes the connection, so that the `KILL` cannot hit another branch.
@@ -96,21 +112,25 @@ impl MySqlInner {
         }
     }
 
-    /// Finishes a branch that this process remembers. Returns `None` if it must be looked up on the server.
-    async fn finish_remembered(&self, branch: BranchId, command: &str) -> Option<Result<(), ResourceError>> {
+    /// Finishes a branch that this process remembers.
+    async fn finish_remembered(
+        &self,
+        branch: BranchId,
+        command: &str,
+    ) -> Result<DirectFinish, ResourceError> {
         let PreparedBranch { name, pinned, .. } = {
             let (mut branches, mut prepared) = (self.branches(), self.prepared());
-            let at = prepared.iter().position(|prepared| prepared.branch == branch)?;
+            let at = prepared.iter().position(|prepared| prepared.branch == branch);
+            let Some(remembered) = at.and_then(|at| prepared.remove(at)) else {
+                return Ok(DirectFinish::Inconclusive);
+            };
             branches.insert(branch, XaBranchPhase::Finishing);
-            prepared.remove(at)?
+            remembered
         };
         let finished = match pinned {
             Some(connection) => self.finish_pinned(branch, name, connection, command).await,
             None if self.flavor.detaches_on_prepare() => self.finish_detached(&name, command).await,
-            None => self
-                .finish_with_proof(branch, &name, command)
-                .await
-                .then_some(Ok(())),
+            None => Ok(self.finish_with_proof(branch, &name, command).await),
         };
         self.branches().remove(&branch);
         finished
@@ -122,23 +142,23 @@ impl MySqlInner {
         name: BranchName,
         mut connection: PooledConnection<MySqlConnection>,
         command: &str,
-    ) -> Option<Result<(), ResourceError>> {
+    ) -> Result<DirectFinish, ResourceError> {
         // After a switchover, only a new connection reaches the server on which the branch must be finished.
         if !connection.is_on_required_server() || !is_writable(&mut connection).await {
-            return None;
+            return Ok(DirectFinish::Inconclusive);
         }
         let (xid, lock) = (xid(&name), kill_lock(connection.id));
         let id = connection.id;
         let text =
             format!("XA {command} {xid}; {AUTOCOMMIT}; SELECT IS_FREE_LOCK({lock}), @synod.id <=> {id}");
-        Some(match with_timeout(connection.run_script(text)).await {
+        match with_timeout(connection.run_script(text)).await {
             // The session has been reset since the prepare, so the server's OK proves nothing.
-            Ok(result) if result.integers().nth(1) != Some(1) => return None,
+            Ok(result) if result.integers().nth(1) != Some(1) => Ok(DirectFinish::Inconclusive),
             Ok(is_reusable) => {
                 if is_reusable.value() == Some(&SqlValue::Integer(1)) {
                     connection.recycle();
                 }
-                Ok(())
+                Ok(DirectFinish::Applied)
             }
             // Closes the connection, because the server may have been demoted.
             Err(error) if error_number(&error) == Some(READ_ONLY) => Err(error.into()),
@@ -150,29 +170,26 @@ impl MySqlInner {
             }
             Err(error) => {
                 connection.discard(&error);
-                return None;
+                Ok(DirectFinish::Inconclusive)
             }
-        })
-    }
-
-    async fn finish_detached(&self, name: &BranchName, command: &str) -> Option<Result<(), ResourceError>> {
-        let mut connection = match self.sql_store.connections.acquire_reserved().await {
-            Ok(connection) => connection,
-            Err(error) => return Some(Err(error.into())),
-        };
-        let finished = self.finish_on(&mut connection, name, command).await;
-        match connection.finish(finished) {
-            Ok(()) => Some(Ok(())),
-            Err(error @ sqlx::Error::Database(_)) if error_number(&error) != Some(UNKNOWN_XID) => {
-                Some(Err(error.into()))
-            }
-            Err(_) => None,
         }
     }
 
-    /// Finishes a branch that an application has detached on MariaDB, whose OK on another connection proves nothing. Returns
-    /// whether the commit marker confirms it.
-    async fn finish_with_proof(&self, branch: BranchId, name: &BranchName, command: &str) -> bool {
+    async fn finish_detached(&self, name: &BranchName, command: &str) -> Result<DirectFinish, ResourceError> {
+        let mut connection = self.sql_store.connections.acquire_reserved().await?;
+        let finished = self.finish_on(&mut connection, name, command).await;
+        match connection.finish(finished) {
+            Ok(()) => Ok(DirectFinish::Applied),
+            Err(error @ sqlx::Error::Database(_)) if error_number(&error) != Some(UNKNOWN_XID) => {
+                Err(error.into())
+            }
+            Err(_) => Ok(DirectFinish::Inconclusive),
+        }
+    }
+
+    /// Finishes a branch that an application has detached on MariaDB, whose OK on another connection proves nothing. Only
+    /// the commit marker can confirm it.
+    async fn finish_with_proof(&self, branch: BranchId, name: &BranchName, command: &str) -> DirectFinish {
         let (isolation, marker_count) = match command {
             "COMMIT" => ("READ COMMITTED", 1),
             _ => ("READ UNCOMMITTED", 0),
@@ -183,12 +200,13 @@ impl MySqlInner {
             self.sql_store.tables.sql(&select_marker_sql(&DIALECT, branch))
         );
         let Ok(mut connection) = self.sql_store.connections.acquire_reserved().await else {
-            return false;
+            return DirectFinish::Inconclusive;
         };
         let markers = with_timeout(connection.run_script(script)).await;
-        connection
-            .finish(markers)
-            .is_ok_and(|markers| markers.rows.len() == marker_count)
+        match connection.finish(markers) {
+            Ok(markers) if markers.rows.len() == marker_count => DirectFinish::Applied,
+            _ => DirectFinish::Inconclusive,
+        }
     }
 
     /// Finishes a branch that is not pinned to this connection.
@@ -213,9 +231,8 @@ impl MySqlInner {
         }
     }
 
-    /// Lists this database's prepared branches from all processes, each with its name and the id of the
-    /// connection that prepared it.
-    pub(super) async fn list(&self) -> Result<Vec<(BranchContext, BranchName, u64)>, ResourceError> {
+    /// Lists this database's prepared branches from all processes.
+    pub(super) async fn list(&self) -> Result<Vec<ListedBranch>, ResourceError> {
         let mut connection = self.sql_store.connections.acquire_reserved().await?;
         let listed = self.list_on(&mut connection).await?;
         connection.recycle();
@@ -225,7 +242,7 @@ impl MySqlInner {
     async fn list_on(
         &self,
         connection: &mut PooledConnection<MySqlConnection>,
-    ) -> Result<Vec<(BranchContext, BranchName, u64)>, ResourceError> {
+    ) -> Result<Vec<ListedBranch>, ResourceError> {
         // What a replica or a demoted primary lists must not be finished, and what it omits is not lost.
         let checked = connection.check().await;
         checked.inspect_err(|_| self.sql_store.connections.close_idle())?;
@@ -237,7 +254,7 @@ impl MySqlInner {
     pub(super) async fn list_unchecked(
         &self,
         connection: &mut PooledConnection<MySqlConnection>,
-    ) -> Result<Vec<(BranchContext, BranchName, u64)>, ResourceError> {
+    ) -> Result<Vec<ListedBranch>, ResourceError> {
         let identity = self.sql_store.identity();
         let Some(cluster_id) = identity.cluster_id else {
             return Ok(Vec::new());
@@ -264,11 +281,15 @@ impl MySqlInner {
                     global: global.to_owned(),
                     branch: branch.to_owned(),
                 };
-                listed.push((context, name, prepared_by));
+                listed.push(ListedBranch {
+                    context,
+                    name,
+                    prepared_by,
+                });
             }
         }
         self.foreign.on_listed(&self.name, names.into_iter());
-        listed.sort_by_key(|(context, _, _)| context.branch);
+        listed.sort_by_key(|listed| listed.context.branch);
         Ok(listed)
     }
 
@@ -279,7 +300,7 @@ impl MySqlInner {
         }
         // The listing also checks that the connection which finishes the branch leads to the primary.
         let mut connection = self.sql_store.connections.acquire_reserved().await?;
-        let Some((name, _)) = self.find_listed(&mut connection, branch).await? else {
+        let Some(ListedBranch { name, .. }) = self.find_listed(&mut connection, branch).await? else {
             connection.recycle();
             return Ok(false);
         };
@@ -304,7 +325,7 @@ impl MySqlInner {
     /// [`ResourceError::Busy`] while that connection is still open.
     async fn detach(&self, branch: BranchId) -> Result<bool, ResourceError> {
         let mut connection = self.sql_store.connections.acquire_reserved().await?;
-        let Some((_, prepared_by)) = self.find_listed(&mut connection, branch).await? else {
+        let Some(ListedBranch { prepared_by, .. }) = self.find_listed(&mut connection, branch).await? else {
             connection.recycle();
             return Ok(false);
         };
@@ -320,15 +341,13 @@ impl MySqlInner {
         Ok(true)
     }
 
-    /// Returns the name of a prepared branch, and the id of the connection that prepared it.
     async fn find_listed(
         &self,
         connection: &mut PooledConnection<MySqlConnection>,
         branch: BranchId,
-    ) -> Result<Option<(BranchName, u64)>, ResourceError> {
+    ) -> Result<Option<ListedBranch>, ResourceError> {
         let mut listed = self.list_on(connection).await?.into_iter();
-        let found = listed.find(|(context, _, _)| context.branch == branch);
-        Ok(found.map(|(_, name, prepared_by)| (name, prepared_by)))
+        Ok(listed.find(|listed| listed.context.branch == branch))
     }
 
     /// Kills the connection that prepared a branch, because no other can finish the branch while that one is open.
@@ -353,8 +372,8 @@ impl MySqlInner {
         if self.branches().contains_key(&branch) {
             return Err(ResourceError::Busy { branch });
         }
-        if let Some(finished) = self.finish_remembered(branch, "COMMIT").await {
-            return finished.map(|()| FinishResult::Applied);
+        if self.finish_remembered(branch, "COMMIT").await? == DirectFinish::Applied {
+            return Ok(FinishResult::Applied);
         }
         let was_listed = self.finish_listed(branch, "COMMIT").await?;
         // On another connection, the server may report success without committing. Only the commit marker is
@@ -385,8 +404,8 @@ impl MySqlInner {
             }
             None => {}
         }
-        if let Some(finished) = self.finish_remembered(branch, "ROLLBACK").await {
-            return finished.map(|()| FinishResult::Applied);
+        if self.finish_remembered(branch, "ROLLBACK").await? == DirectFinish::Applied {
+            return Ok(FinishResult::Applied);
         }
         self.finish_listed(branch, "ROLLBACK").await?;
         // The server may also report success without rolling back. Only the end of the marker is proof.

@@ -81,7 +81,7 @@ impl MySqlDatabase {
         lock: Option<Statement>,
         topics: BTreeSet<&str>,
     ) -> Result<BTreeMap<String, Vec<SqlValue>>, PublishError> {
-        let (require_transaction, _) = self.inner.flavor.require_transaction_sql();
+        let require_transaction = self.inner.flavor.require_transaction_sql();
         let names = topics.iter().map(|topic| Statement::from(topic.as_bytes()));
         // Not `INSERT … SELECT`, which would lock the subscriptions and the table's auto-increment counter. The
         // limit overrides the connection's `sql_select_limit`.
@@ -117,7 +117,7 @@ impl MySqlDatabase {
     }
 
     pub(super) fn publish_error(&self, error: ResourceError) -> PublishError {
-        let (_, no_transaction) = self.inner.flavor.require_transaction_sql();
+        let no_transaction = self.inner.flavor.no_transaction_error();
         let code = read_cause(&error, |cause| cause.as_database_error().map(server_code));
         match code.flatten() == Some(no_transaction.to_string()) {
             true => PublishError::Invalid(NO_TRANSACTION.to_owned()),

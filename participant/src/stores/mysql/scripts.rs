@@ -251,7 +251,7 @@ impl ScriptStore for MySqlDatabase {
         let store = &self.inner.sql_store;
         let keyed = messages.iter().filter(|(_, message)| !message.key.is_empty());
         let names = BTreeSet::from_iter(keyed.map(|(_, message)| lock_name(&message.topic, &message.key)));
-        let (require_transaction, _) = self.inner.flavor.require_transaction_sql();
+        let require_transaction = self.inner.flavor.require_transaction_sql();
         let mut statements = vec![statement!(require_transaction)];
         statements.extend((!names.is_empty()).then(|| row_locks::lock_keys_sql(&names)));
         statements.push(store.insert_for_consumers(messages).await?);
@@ -267,7 +267,7 @@ impl ScriptStore for MySqlDatabase {
         let mut connection = self.inner.sql_store.connections.acquire_reserved().await?;
         let listed = self.inner.list_unchecked(&mut connection).await?;
         connection.recycle();
-        Ok(listed.into_iter().map(|(context, ..)| context.branch).collect())
+        Ok(listed.into_iter().map(|listed| listed.context.branch).collect())
     }
 
     fn remember_prepared(&self, enlistment: Enlistment, context: &BranchContext) {

@@ -7,16 +7,13 @@ pub(super) static DIALECT: Dialect = Dialect {
     // The library's sessions are read-only by default. The transaction takes the server's own mode instead.
     begin: "BEGIN ISOLATION LEVEL READ COMMITTED, READ WRITE; SET LOCAL bytea_output = hex; \
             SELECT 1 WHERE set_config('transaction_read_only', set_config('default_transaction_read_only', NULL, true), true) = ''",
-    bytes: ("decode('", "', 'hex')"),
+    bytes: |hex| format!("decode('{hex}', 'hex')"),
     // An index serves only comparisons in its own collation, which is "C" for every indexed text column.
-    text: (
-        "(convert_from(decode('",
-        "', 'hex'), 'UTF8') COLLATE pg_catalog.\"C\")",
-    ),
+    text: |hex| format!("(convert_from(decode('{hex}', 'hex'), 'UTF8') COLLATE pg_catalog.\"C\")"),
     name: |text| SqlValue::Text(escape_nul(text.to_owned())),
     lease_settings: "SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = '1s';",
     may_delete_range: true,
-    insert_if_absent: ("INSERT INTO", "ON CONFLICT DO NOTHING"),
+    insert_if_absent: |row| format!("INSERT INTO {row} ON CONFLICT DO NOTHING"),
     on_conflict: |key| format!("ON CONFLICT ({key}) DO UPDATE SET"),
     // The work precedes its tombstone, so it has ended once all older transactions have.
     is_prunable: "(NOT is_tombstone OR age(xmin) > age(pg_snapshot_xmin(pg_current_snapshot())::xid))",

@@ -29,7 +29,7 @@ impl StepStore for PostgresDatabase {
         let store = &self.inner.sql_store;
         let source = source_of(store.identity().resource);
         // An `E` string of hexadecimal digits means the same under any settings.
-        let literal = |bytes: &[u8]| format!("E'\\\\x{}'", hex(bytes));
+        let literal = |bytes: &[u8]| format!("E'\\\\x{}'", hex::encode(bytes));
         let text = |text: &str| literal(sql::escape_nul(text.to_owned()).as_bytes());
         for (id, message) in steps {
             let mut arguments = format!("'{id}'");
@@ -60,11 +60,4 @@ impl StepStore for PostgresDatabase {
     async fn take_intent(&self, tx: &mut PgConnection, id: StepId) -> Result<Option<Bytes>, ResourceError> {
         sql::take_intent(&self.inner.sql_store.tables, tx, id).await
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits
-        .map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))
-        .collect()
 }

@@ -1,7 +1,5 @@
 //! The SQL fragments that differ between databases.
 
-use std::fmt::Write as _;
-
 use super::connection::SqlValue;
 use super::statement::{MessageSql, Statement};
 
@@ -9,18 +7,18 @@ use super::statement::{MessageSql, Statement};
 pub(in crate::stores) struct Dialect {
     /// Begins a `READ COMMITTED` transaction.
     pub(in crate::stores) begin: &'static str,
-    /// Prefix and suffix of a hex-encoded byte string literal.
-    pub(in crate::stores) bytes: (&'static str, &'static str),
-    /// Prefix and suffix of a hex-encoded UTF-8 text literal.
-    pub(in crate::stores) text: (&'static str, &'static str),
+    /// Returns the literal for a byte string, given in hexadecimal.
+    pub(in crate::stores) bytes: fn(&str) -> String,
+    /// Returns the literal for a text, given its UTF-8 encoding in hexadecimal.
+    pub(in crate::stores) text: fn(&str) -> String,
     /// Converts a name to a value for [`fill`](Self::fill) that equals the name as a parameter would store it.
     pub(in crate::stores) name: fn(&str) -> SqlValue,
     /// Statements for a transaction that only writes leases, and so need not wait for the disk, a standby or a lock.
     pub(in crate::stores) lease_settings: &'static str,
     /// Whether a `DELETE` of a range passes over the rows of prepared branches, instead of blocking on them.
     pub(in crate::stores) may_delete_range: bool,
-    /// Prefix and suffix of an `INSERT` that does nothing if the row exists.
-    pub(in crate::stores) insert_if_absent: (&'static str, &'static str),
+    /// Returns an `INSERT` that does nothing if the row exists, given the table, the columns and the values.
+    pub(in crate::stores) insert_if_absent: fn(&str) -> String,
     /// Returns the clause of an `INSERT` that precedes the assignments for an existing row, given the key's columns.
     pub(in crate::stores) on_conflict: fn(&str) -> String,
     /// Condition that a row of `synod_branch` is not a tombstone that a process of an earlier build may still need.
@@ -53,26 +51,13 @@ impl Dialect {
         let mut parts = statement.split('?');
         let mut filled = parts.next().unwrap_or_default().to_owned();
         for (part, value) in parts.zip(values) {
-            let (bytes, (before, behind)) = match value {
-                SqlValue::Integer(number) => {
-                    let _ = write!(filled, "{number}{part}");
-                    continue;
-                }
-                SqlValue::Text(text) => (text.as_bytes(), self.text),
-                SqlValue::Bytes(bytes) => (&bytes[..], self.bytes),
-                SqlValue::Array(_) => unreachable!("arrays are always bound"),
-            };
-            filled.push_str(before);
-            for byte in bytes {
+            filled.push_str(&match value {
+                SqlValue::Integer(number) => number.to_string(),
                 // PostgreSQL does not allow NUL in text, and an operator's reason may contain one.
-                let byte = if matches!((value, byte), (SqlValue::Text(_), 0)) {
-                    &b'?'
-                } else {
-                    byte
-                };
-                let _ = write!(filled, "{byte:02x}");
-            }
-            filled.push_str(behind);
+                SqlValue::Text(text) => (self.text)(&hex::encode(text.replace('\0', "?"))),
+                SqlValue::Bytes(bytes) => (self.bytes)(&hex::encode(bytes)),
+                SqlValue::Array(_) => unreachable!("arrays are always bound"),
+            });
             filled.push_str(part);
         }
         filled

@@ -107,7 +107,7 @@ impl<C: SqlxConnection> SqlHealthCheck<C> {
     async fn check_login(&self) -> Result<ServerAccess, sqlx::Error> {
         let pool = &self.store.connections;
         let _no_probe = pool.pause_probes().await;
-        let (mut connection, ..) = pool.connect(SLOW_STEP_TIMEOUT).await?;
+        let mut connection = pool.connect(SLOW_STEP_TIMEOUT).await?.connection;
         let check = pool.server_check.get().expect("the database is open");
         let checked = within_connect_timeout(SLOW_STEP_TIMEOUT, check.run(&mut connection)).await;
         let _is_closed = timeout(SLOW_STEP_TIMEOUT, connection.close()).await;

@@ -91,18 +91,15 @@ impl SqlLeases {
     fn change_task(&self, task: &str, change: &LeaseChange) -> Statement {
         let sql = self.dialect.messages;
         match change {
-            LeaseChange::Insert(lease) => {
-                let (insert, if_absent) = self.dialect.insert_if_absent;
-                statement!(
-                    format!(
-                        "{insert} synod_lease (task, holder, result, expires_at) VALUES (?, ?, ?, ?) {if_absent}"
-                    ),
-                    self.name(task),
-                    self.name(&lease.holder),
-                    self.name(&lease.result),
-                    sql.after(lease.left_ms.into())
-                )
-            }
+            LeaseChange::Insert(lease) => statement!(
+                (self.dialect.insert_if_absent)(
+                    "synod_lease (task, holder, result, expires_at) VALUES (?, ?, ?, ?)"
+                ),
+                self.name(task),
+                self.name(&lease.holder),
+                self.name(&lease.result),
+                sql.after(lease.left_ms.into())
+            ),
             LeaseChange::Update { lease, max_ttl } => statement!(
                 "UPDATE synod_lease SET holder = ?, result = ?, expires_at = ? \
                  WHERE task = ? AND (holder = ? OR expires_at NOT BETWEEN ? AND ?)",
@@ -299,8 +296,8 @@ impl SqlLeases {
                 Statement::join("; ", changes)
             )
         });
-        let Statement { sql, values } = Statement::join("; ", transaction.into_iter().chain(select));
-        let script = self.tables.sql(&self.dialect.fill(&sql, &values));
+        let script = Statement::join("; ", transaction.into_iter().chain(select));
+        let script = self.tables.sql(&self.dialect.literal_sql(&script));
         Ok(self.connection.run(script).await?)
     }
 

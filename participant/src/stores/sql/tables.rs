@@ -115,8 +115,8 @@ impl SystemTables {
         connection: &mut dyn SqlConnection,
         table: &str,
     ) -> Result<(), ResourceError> {
-        let (insert, if_absent) = self.dialect.insert_if_absent;
-        let insert = self.sql(&format!("{insert} {table} (singleton) VALUES (1) {if_absent}"));
+        let row = format!("{table} (singleton) VALUES (1)");
+        let insert = self.sql(&(self.dialect.insert_if_absent)(&row));
         connection.run_script(insert).await.map(drop).map_err(open_error)
     }
 

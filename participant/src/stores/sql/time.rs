@@ -19,10 +19,10 @@ pub(in crate::stores) fn remaining_ms(context: &BranchContext) -> u64 {
 }
 
 /// Fails work on a branch at its deadline. A statement whose future the application dropped may still be running.
-pub(in crate::stores) async fn before_deadline(
+pub(in crate::stores) async fn before_deadline<T>(
     context: &BranchContext,
-    work: impl Future<Output = Result<(), ResourceError>>,
-) -> Result<(), ResourceError> {
+    work: impl Future<Output = Result<T, ResourceError>>,
+) -> Result<T, ResourceError> {
     let left = Duration::from_millis(remaining_ms(context));
     let result = tokio::time::timeout(left, work).await;
     result.unwrap_or(Err(ResourceError::DeadlineExceeded))

@@ -63,7 +63,7 @@ pub(in crate::stores) async fn prune_barrier(
     };
     let invalid = || ResourceError::Invalid(format!("invalid id {:?} in synod_barrier", newest.text()));
     let horizon = horizon_after(newest.text().as_bytes()).ok_or_else(invalid)?;
-    let raise_horizon = raise_horizon_sql(database, barrier, horizon);
+    let raise_horizon = raise_horizon_sql(database.dialect(), barrier, horizon);
     database.run_messaging(raise_horizon).await?;
 
     let is_expired = statement!("barrier = ? AND id <= ?", barrier, newest);

@@ -7,6 +7,7 @@ use crate::inbox::store::Retention;
 use crate::resource::ResourceError;
 use crate::stores::sql::connection::SqlValue;
 use crate::stores::sql::database::SystemDatabase;
+use crate::stores::sql::dialect::Dialect;
 use crate::stores::sql::statement::{
     MAX_STATEMENT_ROWS, MessageSql, Statement, duration_value, statement, time_value,
 };
@@ -96,7 +97,7 @@ pub(in crate::stores) async fn prune(
         let mut is_expired = statement!(format!("is_timed = {is_timed} AND retained_since < ?"), cutoff);
         let mut statements = Vec::new();
         if is_timed {
-            statements = raise_horizon_sql(database, inbox, UnixMillis(newest + 1));
+            statements = raise_horizon_sql(database.dialect(), inbox, UnixMillis(newest + 1));
             is_expired = statement!(
                 "? AND message_time < (SELECT horizon FROM synod_inbox_horizon WHERE consumer = ?)",
                 is_expired,
@@ -114,28 +115,15 @@ pub(in crate::stores) async fn prune(
 }
 
 pub(in crate::stores) fn raise_horizon_sql(
-    database: &dyn SystemDatabase,
+    dialect: &Dialect,
     inbox: &str,
     horizon: UnixMillis,
 ) -> Vec<Statement> {
-    let (insert, if_absent) = database.dialect().insert_if_absent;
-    let horizon = || {
-        database
-            .dialect()
-            .messages
-            .timestamp(time_value(Some(horizon)).into())
-    };
+    let horizon = || dialect.messages.timestamp(time_value(Some(horizon)).into());
+    let insert = (dialect.insert_if_absent)("synod_inbox_horizon (consumer, horizon) VALUES (?, ?)");
+    let raise = "UPDATE synod_inbox_horizon SET horizon = ? WHERE consumer = ? AND horizon < ?";
     vec![
-        statement!(
-            format!("{insert} synod_inbox_horizon (consumer, horizon) VALUES (?, ?) {if_absent}"),
-            inbox,
-            horizon()
-        ),
-        statement!(
-            "UPDATE synod_inbox_horizon SET horizon = ? WHERE consumer = ? AND horizon < ?",
-            horizon(),
-            inbox,
-            horizon()
-        ),
+        statement!(insert, inbox, horizon()),
+        statement!(raise, horizon(), inbox, horizon()),
     ]
 }

@@ -64,8 +64,9 @@ impl SqlOutboxTables {
     }
 
     fn insert_subscription(&self, queue: &Queue) -> Statement {
-        let (insert, if_absent) = self.database.dialect().insert_if_absent;
-        let insert = format!("{insert} synod_outbox_subscription (consumer, topic) VALUES (?) {if_absent}");
+        let insert = (self.database.dialect().insert_if_absent)(
+            "synod_outbox_subscription (consumer, topic) VALUES (?)",
+        );
         statement!(insert, self.database.leases().queue_values(queue))
     }
 

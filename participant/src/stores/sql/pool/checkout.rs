@@ -40,7 +40,7 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which the kept connection is checked, which also keeps firewalls and the server from ending it.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) struct IdleConnection<C> {
+pub(in crate::stores) struct IdleConnection<C> {
     pub(in crate::stores) connection: C,
     pub(in crate::stores) id: u64,
     pub(super) opened_at: Instant,
@@ -261,25 +261,12 @@ impl<C: SqlxConnection> ConnectionPool<C> {
         step_timeout: Duration,
     ) -> Result<PooledConnection<C>, sqlx::Error> {
         let _login = (purpose == Purpose::Finishing).then(|| self.state().finishing_logins.clone());
-        let opened_at = Instant::now();
-        let connected = Box::pin(self.connect(step_timeout)).await;
-        let now = Instant::now();
-        let (connection, id, restore_sql) = connected.inspect_err(|error| {
+        let new = Box::pin(self.connect(step_timeout)).await.inspect_err(|error| {
             self.state().refusal = is_connection_limit(error).then(|| Refusal {
                 message: error.to_string(),
-                retry_at: now + REFUSAL_BACKOFF,
+                retry_at: Instant::now() + REFUSAL_BACKOFF,
             });
         })?;
-        let new = IdleConnection {
-            connection,
-            id,
-            opened_at,
-            since: now,
-            server: ServerId::default(),
-            check_at: now,
-            has_marker_statement: false,
-            restore_sql,
-        };
         let mut connection = {
             let mut state = self.state();
             state.refusal = None;

@@ -282,7 +282,8 @@ impl<C: SqlxConnection> ConnectionPool<C> {
     }
 
     /// Opens and initializes a connection. `timeout` applies to each step.
-    pub(super) async fn connect(&self, timeout: Duration) -> Result<(C, u64, String), sqlx::Error> {
+    pub(super) async fn connect(&self, timeout: Duration) -> Result<IdleConnection<C>, sqlx::Error> {
+        let opened_at = Instant::now();
         let mut connection = self.connector.log_in(timeout).await?;
         within_connect_timeout(timeout, self.connector.after_connect.run(&mut connection)).await?;
         // Our transactions are begun and ended with raw SQL, which sqlx does not track.
@@ -292,7 +293,17 @@ impl<C: SqlxConnection> ConnectionPool<C> {
         let init = connection.run_script(self.session_sql.init.clone());
         let session = within_connect_timeout(timeout, init).await?;
         let [id, restore_sql] = session.into_arrays().next().ok_or(sqlx::Error::RowNotFound)?;
-        Ok((connection, id.integer(), restore_sql.into_text()))
+        let now = Instant::now();
+        Ok(IdleConnection {
+            connection,
+            id: id.integer(),
+            opened_at,
+            since: now,
+            server: ServerId::default(),
+            check_at: now,
+            has_marker_statement: false,
+            restore_sql: restore_sql.into_text(),
+        })
     }
 
     fn on_silence(self: &Arc<Self>, id: u64) {

@@ -108,8 +108,7 @@ pub(in crate::stores) async fn record_restore_count(
     let number = |result: &QueryResult| result.value().map_or(0, SqlValue::integer);
     let mut known = number(&database.change(std::slice::from_ref(&find)).await?);
     if known < count {
-        let (insert, if_new) = dialect.insert_if_absent;
-        let insert = format!("{insert} synod_fence (name, token) VALUES (?, 0) {if_new}");
+        let insert = (dialect.insert_if_absent)("synod_fence (name, token) VALUES (?, 0)");
         let raise = "UPDATE synod_fence SET token = ? WHERE name = ? AND token < ?";
         let statements = [
             dialect.fill(&insert, &[name()]),

@@ -90,9 +90,8 @@ pub(in crate::stores) fn decode_acceptances(found: QueryResult) -> Acceptances {
 
 /// Returns the statement that adds a row, unless it exists.
 pub(in crate::stores) fn insert_sql(dialect: &Dialect, row: &Acceptance) -> Statement {
-    let (insert, if_absent) = dialect.insert_if_absent;
     statement!(
-        format!("{insert} synod_acceptance (kind, topic, consumer) VALUES (?, ?, ?) {if_absent}"),
+        (dialect.insert_if_absent)("synod_acceptance (kind, topic, consumer) VALUES (?, ?, ?)"),
         &*row.kind,
         &*row.topic,
         &*row.consumer
