@@ -40,17 +40,11 @@ impl BarrierStore for MySqlDatabase {
         let script = vec![statement!(DIALECT.literal_sql(&script))];
         let mut tx = self.begin_local_within(timeout).await?;
         row_locks::take_turn(tx.pooled(), [row]).await?;
-        match with_timeout(self.inner.sql_store.tables.run_each(tx.pooled(), script)).await {
-            Ok(mut found) => {
-                let horizon = found.rows.pop().unwrap_or_default();
-                let horizon = UnixMillis(horizon.first().map_or(0, SqlValue::integer));
-                Ok((tx, barrier_row(found)?, horizon))
-            }
-            Err(error) => {
-                tx.into_connection().discard(&error);
-                Err(error.into())
-            }
-        }
+        let found = with_timeout(self.inner.sql_store.tables.run_each(tx.pooled(), script)).await;
+        let mut found = tx.connection.discard_on_error(found)?;
+        let horizon = found.rows.pop().unwrap_or_default();
+        let horizon = UnixMillis(horizon.first().map_or(0, SqlValue::integer));
+        Ok((tx, barrier_row(found)?, horizon))
     }
 
     async fn commit_step(

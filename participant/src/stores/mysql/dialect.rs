@@ -17,6 +17,7 @@ pub(super) static DIALECT: Dialect = Dialect {
     body_bytes: "body_bytes",
     is_not_dead: "is_dead = FALSE",
     any_failure_state: "is_dead IN (FALSE, TRUE) AND is_retrying IN (FALSE, TRUE)",
+    inbox_consumer: "consumer",
     // A replica may have been seeded from a dump, so it shares only the name with its primary.
     home: "(SELECT IF(@@lower_case_table_names, LOWER(name), name) FROM (SELECT ? AS name) AS own)",
     server: "CONCAT_WS(' ', @@hostname, @@port, @@datadir, @@server_id /*!80400 , @@server_uuid */)",

@@ -61,7 +61,7 @@ impl MySqlInner {
             Err(error) => return Err(error.into()),
         };
         tracing::warn!(
-            database = self.name,
+            database = self.sql_store.name,
             problem,
             "deadlocks on this database's locks will last until the lock timeout; to detect them, keep the performance \
              schema's default instrumentation on, grant SELECT on its tables {}, and restart",

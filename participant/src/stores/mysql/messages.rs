@@ -14,9 +14,8 @@ use crate::inbox::Delivery;
 use crate::inbox::store::{BaseStore, DedupState, InboxStore, Retention, digest};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    ConnectionOwner, DEDUP_TIME_COLUMNS, QueryResult, SqlConnection as _, SqlValue, Statement,
-    dedup_times_sql, gtid_hex, horizon_sql, in_lock_order, prune, statement, time_value, transaction_of,
-    with_timeout,
+    self, ConnectionOwner, DEDUP_TIME_COLUMNS, QueryResult, SqlConnection as _, SqlValue, Statement,
+    dedup_times_sql, gtid_hex, horizon_sql, in_lock_order, statement, time_value, with_timeout,
 };
 
 /// Returns what a role needs to publish and to fence.
@@ -137,13 +136,7 @@ impl BaseStore for MySqlDatabase {
         let connections = &self.inner.sql_store.connections;
         let (mut connection, _) = with_timeout(connections.begin(self.quota, None, |_| text.clone())).await?;
         with_timeout(connection.raise_base_depth(HANDLER_DEPTH, &text)).await?;
-        Ok(MySqlTransaction::new(
-            connection,
-            self.inner.clone(),
-            None,
-            self.isolation,
-            left_ms,
-        ))
+        Ok(MySqlTransaction::new(self, connection, None, left_ms))
     }
 
     fn for_records(self) -> Self {
@@ -168,13 +161,7 @@ impl InboxStore for MySqlDatabase {
     type Local = MySqlTransaction;
     type Base = Self;
 
-    fn connection_count(&self) -> usize {
-        self.inner.sql_store.connections.max_connections
-    }
-
-    fn base(&self) -> &Self {
-        self
-    }
+    sql::shared_methods!(InboxStore);
 
     async fn begin_deliveries(
         &self,
@@ -192,23 +179,10 @@ impl InboxStore for MySqlDatabase {
         );
         row_locks::take_turn(tx.pooled(), rows).await?;
         let begin = std::mem::take(&mut sql.begin);
-        let found = match with_timeout(store.tables.run_each(tx.pooled(), begin)).await {
-            Ok(found) => found,
-            Err(error) => {
-                tx.into_connection().discard(&error);
-                return Err(error.into());
-            }
-        };
+        let found = with_timeout(store.tables.run_each(tx.pooled(), begin)).await;
+        let found = tx.connection.discard_on_error(found)?;
         let state = sql.evaluate(&mut tx, deliveries, found, None);
         Ok((tx, state))
-    }
-
-    async fn transaction_of(&self, inbox: &str, delivery: &Delivery) -> Result<Option<Gtid>, ResourceError> {
-        transaction_of(&*self.inner.sql_store, inbox, delivery, "consumer").await
-    }
-
-    async fn prune(&self, inbox: &str, retention: Retention) -> Result<u64, ResourceError> {
-        prune(&*self.inner.sql_store, inbox, retention).await
     }
 
     async fn between_deliveries(tx: &mut MySqlTransaction) -> Result<(), ResourceError> {

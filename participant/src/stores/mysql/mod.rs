@@ -216,8 +216,8 @@ mod termination;
 mod transaction;
 mod transaction_sql;
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use sqlx::mysql::MySqlDatabaseError;
@@ -232,7 +232,7 @@ use crate::resource::{
 };
 use crate::risk::RiskWatch;
 use crate::spawn_on_drop::spawn_on_drop;
-use crate::stores::sql::{self, BranchName, SqlStore, SystemDatabase as _};
+use crate::stores::sql::{self, BranchName, BranchPhase, SqlStore, SystemDatabase as _};
 use crate::stores::{Identify, Rebind};
 
 pub use crate::stores::sql::{Isolation, Savepoint};
@@ -255,7 +255,7 @@ pub struct MySqlDatabase {
 impl std::fmt::Debug for MySqlDatabase {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("MySqlDatabase")
-            .field("name", &self.inner.name)
+            .field("name", &self.inner.sql_store.name)
             .finish_non_exhaustive()
     }
 }
@@ -264,14 +264,11 @@ struct MySqlInner {
     flavor: flavor::Flavor,
     /// What the database is used for once it is attached.
     usage: server::Usage,
-    data_loss: sql::DataLossPolicy,
     foreign: sql::ForeignBranches,
-    connector: Arc<sql::DatabaseConnector<MySqlConnection>>,
-    name: String,
     transaction_sql: transaction_sql::TransactionSql,
     sql_store: Arc<SqlStore<MySqlConnection>>,
     /// Branches that this process is running, preparing or finishing.
-    branches: Mutex<BTreeMap<BranchId, XaBranchPhase>>,
+    branches: sql::BranchPhases,
     /// The branches that this process has prepared most recently, oldest first.
     prepared: Mutex<VecDeque<phase_two::PreparedBranch>>,
     lock_poller: sql::LockPoller,
@@ -282,16 +279,6 @@ struct MySqlInner {
     /// Set once an SDK's handlers may run on MariaDB.
     #[cfg(feature = "driver")]
     handler_risk_watch: OnceCell<RiskWatch>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum XaBranchPhase {
-    Working,
-    /// Aborted before it was prepared.
-    Aborted,
-    Preparing,
-    /// Being committed or rolled back.
-    Finishing,
 }
 
 /// Quotes a schema name for use in statements.
@@ -307,19 +294,6 @@ fn xid(name: &BranchName) -> String {
 fn error_number(error: &sqlx::Error) -> Option<u16> {
     let error = error.as_database_error()?;
     Some(error.try_downcast_ref::<MySqlDatabaseError>()?.number())
-}
-
-impl MySqlInner {
-    fn branches(&self) -> MutexGuard<'_, BTreeMap<BranchId, XaBranchPhase>> {
-        self.branches.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn remove_working(&self, branch: &BranchId) {
-        let mut branches = self.branches();
-        if let Some(XaBranchPhase::Working | XaBranchPhase::Aborted) = branches.get(branch) {
-            branches.remove(branch);
-        }
-    }
 }
 
 impl MySqlDatabase {
@@ -345,114 +319,29 @@ impl MySqlDatabase {
     /// A transaction or a handler that takes a connection from it fails, except in [`outside`](crate::outside).
     #[must_use]
     pub fn pool(&self) -> &MySqlPool {
-        self.inner.connector.pool()
+        self.inner.sql_store.connector().pool()
     }
 
-    /// Binds the database to a different coordinator. No other process may be connected to it.
-    ///
-    /// # Errors
-    /// - [`ResourceError::ForeignClusterId`] if the database is not bound to [`Rebind::from`].
-    /// - [`ResourceError::Invalid`] if `outcomes` does not list exactly the in-doubt branches, or another
-    ///   process is connected.
-    ///
-    /// In these cases nothing was modified. After any other error, some branches may already be resolved;
-    /// [`in_doubt`](ResourceManager::in_doubt) lists the remaining ones.
-    pub async fn rebind(&self, rebind: Rebind) -> Result<(), ResourceError> {
-        sql::rebind(self, &*self.inner.sql_store, &rebind).await
-    }
-
-    /// Gives a copy its own identity, or declares the database to be the original. Open it again afterwards.
-    ///
-    /// # Errors
-    /// Returns [`ResourceError::Invalid`] and modifies nothing if a copy is neither recognized nor forced, or if another
-    /// process is connected to it.
-    pub async fn identify(self, identify: Identify) -> Result<(), ResourceError> {
-        self.inner.sql_store.identify(&self, &identify).await
-    }
-
-    /// Sets the isolation level of branches begun through this handle. Defaults to `READ COMMITTED`. To set
-    /// it for a single branch, use
-    /// `txn.begin(&stock.with(|database| database.isolation(Isolation::Serializable)))`. A later `begin` that continues
-    /// the branch fails if it asks for a stricter level.
-    #[must_use]
-    pub fn isolation(mut self, isolation: Isolation) -> Self {
-        self.isolation = isolation;
-        self
-    }
+    sql::shared_methods!(Database);
 }
 
 impl ResourceManager for MySqlDatabase {
     type Transaction = MySqlTransaction;
 
+    sql::shared_methods!(ResourceManager);
+
     async fn begin(&self, context: &BranchContext) -> Result<MySqlTransaction, ResourceError> {
-        let left_ms = self.inner.sql_store.admit(context)?;
-        let name = BranchName::new(self.inner.sql_store.identity().resource, context);
-        let begun = tokio::time::timeout(Duration::from_millis(left_ms), self.begin_on(&name, context)).await;
-        let Ok(begun) = begun else {
-            self.inner.sql_store.connections.close_idle();
-            return Err(ResourceError::DeadlineExceeded);
-        };
-        let (connection, name) = begun?;
+        let begin = |left_ms| self.begin_xa(context, left_ms);
+        let tx = self.inner.sql_store.begin_branch(context, begin).await?;
         self.inner
-            .branches()
-            .insert(context.branch, XaBranchPhase::Working);
-        Ok(MySqlTransaction::new(
-            connection,
-            self.inner.clone(),
-            Some((context.clone(), name)),
-            self.isolation,
-            left_ms,
-        ))
-    }
-
-    async fn begin_read_only(&self, context: &BranchContext) -> Result<MySqlTransaction, ResourceError> {
-        let read_only = Self {
-            is_read_only: true,
-            ..self.clone()
-        };
-        read_only.begin(context).await
-    }
-
-    async fn end_read_only(
-        &self,
-        context: &BranchContext,
-        tx: MySqlTransaction,
-    ) -> Result<(), ResourceError> {
-        sql::before_deadline(context, tx.end_read_only()).await
-    }
-
-    async fn prepare(
-        &self,
-        context: &BranchContext,
-        tx: MySqlTransaction,
-    ) -> Result<PrepareResult, ResourceError> {
-        if !Arc::ptr_eq(&tx.store, &self.inner)
-            || tx.branch.as_ref().map(|(context, _)| context) != Some(context)
-        {
-            return Err(ResourceError::Invalid(
-                "the local transaction does not belong to this branch".into(),
-            ));
-        }
-        let left_ms = context.deadline.0.saturating_sub(sql::now().0);
-        let preparing = spawn_on_drop(self.clone().end_branch(context.clone(), tx));
-        // The server may be blocked on a backup lock or a replica. If it prepares the branch after the timeout, `in_doubt`
-        // lists the branch and it is aborted.
-        let prepared = tokio::time::timeout(Duration::from_millis(left_ms), preparing).await;
-        prepared.unwrap_or(Err(ResourceError::DeadlineExceeded))
-    }
-
-    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
-        let (inner, branch) = (self.inner.clone(), *branch);
-        spawn_on_drop(async move { inner.commit(branch).await }).await
-    }
-
-    async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
-        let (inner, branch) = (self.inner.clone(), *branch);
-        spawn_on_drop(async move { inner.abort(branch).await }).await
+            .branches
+            .lock()
+            .insert(context.branch, BranchPhase::Working);
+        Ok(tx)
     }
 
     async fn status(&self, branch: &BranchId) -> Result<BranchState, ResourceError> {
-        if self.inner.branches().contains_key(branch) {
+        if self.inner.branches.lock().contains_key(branch) {
             return Ok(BranchState::Working);
         }
         if sql::has_commit_marker(&*self.inner.sql_store, *branch).await? {
@@ -477,15 +366,6 @@ impl ResourceManager for MySqlDatabase {
         Ok(in_doubt.collect())
     }
 
-    async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
-        let check_two_phase = preflight::check_two_phase(&self.inner);
-        self.inner.sql_store.bind(bind, check_two_phase).await
-    }
-
-    async fn location(&self) -> Result<String, ResourceError> {
-        self.inner.sql_store.location().await
-    }
-
     async fn blocker(&self, branch: &BranchId) -> Option<Blocker> {
         if !self.inner.lock_poller.is_enabled() {
             return self.inner.find_blocker(*branch).await;
@@ -505,41 +385,6 @@ impl ResourceManager for MySqlDatabase {
         (self.isolation > Isolation::ReadCommitted).then_some(SnapshotPoint::FirstStatement)
     }
 
-    fn wait_monitor(&self) -> Option<WaitMonitor> {
-        Some(WaitMonitor(self.inner.clone()))
-    }
-
-    fn set_coordinator_link(&self, link: CoordinatorLink) {
-        self.inner.sql_store.recorder().set_link(link);
-    }
-
-    fn risk_monitor(&self) -> RiskMonitor {
-        self.inner.sql_store.risks.clone()
-    }
-
-    fn gate(&self) -> Gate {
-        self.inner.sql_store.gate().clone()
-    }
-
-    fn ledger(&self) -> Option<Ledger> {
-        Some(Ledger(self.inner.sql_store.clone()))
-    }
-
-    fn task_lease(&self, task: &str, ttl: Duration) -> TaskLease {
-        self.inner.sql_store.task_lease(task, ttl)
-    }
-
-    fn enforce_deadlines(&self) {
-        let (inner, owner) = (&self.inner, Arc::downgrade(&self.inner));
-        inner
-            .sql_store
-            .enforce_deadlines(&inner.name, owner, termination::terminate_overdue);
-    }
-
-    fn name(&self) -> String {
-        self.inner.name.clone()
-    }
-
     async fn continue_branch(
         &self,
         begun_with: &Self,
@@ -547,23 +392,8 @@ impl ResourceManager for MySqlDatabase {
         continuation: Continuation,
     ) -> Result<(), ResourceError> {
         self.isolation.check_continuation(begun_with.isolation)?;
-        let (context, _) = tx.branch.clone().expect("the transaction is a branch");
-        sql::before_deadline(
-            &context,
-            tx.begin_next_work(continuation == Continuation::OtherCall),
-        )
-        .await
-    }
-
-    async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {
-        sql::forget(&*self.inner.sql_store, watermark).await
-    }
-
-    async fn committed(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {
-        sql::committed(&*self.inner.sql_store, gtids).await
-    }
-
-    async fn record_restore_count(&self, count: u32) -> Result<u32, ResourceError> {
-        sql::record_restore_count(&*self.inner.sql_store, count).await
+        let context = tx.context().cloned().expect("the transaction is a branch");
+        let is_other_call = continuation == Continuation::OtherCall;
+        sql::before_deadline(&context, tx.begin_next_work(is_other_call)).await
     }
 }

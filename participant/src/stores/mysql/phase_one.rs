@@ -1,14 +1,14 @@
 //! Beginning and preparing branches.
 
-use sqlx::MySqlConnection;
 use synod_proto::ids::BranchId;
 
 use super::phase_two::PreparedBranch;
+use super::transaction::XaBranch;
 use super::transaction_sql::{rollback_ended_branch, script};
-use super::{MySqlDatabase, MySqlInner, MySqlTransaction, XaBranchPhase};
+use super::{MySqlDatabase, MySqlInner, MySqlTransaction};
 use crate::resource::{BranchContext, PrepareResult, ResourceError};
 use crate::steps::intents;
-use crate::stores::sql::{self, BranchName, ConnectionOwner, PooledConnection, SqlConnection as _};
+use crate::stores::sql::{self, BranchName, ConnectionOwner, SqlConnection as _};
 
 impl MySqlDatabase {
     /// Checks the work, confirms its steps and prepares it.
@@ -29,11 +29,13 @@ impl MySqlDatabase {
         self.inner.prepare(context.branch, tx).await
     }
 
-    pub(super) async fn begin_on(
+    pub(super) async fn begin_xa(
         &self,
-        name: &BranchName,
         context: &BranchContext,
-    ) -> Result<(PooledConnection<MySqlConnection>, BranchName), ResourceError> {
+        left_ms: u64,
+    ) -> Result<MySqlTransaction, ResourceError> {
+        let store = &self.inner.sql_store;
+        let name = BranchName::new(store.identity().resource, context);
         // Include the connection id in the name, because on MariaDB another process must kill this connection
         // before it can finish the branch.
         let name_on = |id| BranchName {
@@ -49,24 +51,19 @@ impl MySqlDatabase {
                 false => sql.begin_branch(owner, left_ms, context.branch, &name_on(id)),
             })
         };
-        let (connection, _) = self
-            .inner
-            .sql_store
-            .connections
-            .begin(self.quota, Some(context), text)
-            .await?;
-        let name = name_on(connection.id);
-        Ok((connection, name))
+        let (connection, _) = store.connections.begin(self.quota, Some(context), text).await?;
+        let branch = XaBranch {
+            context: context.clone(),
+            name: name_on(connection.id),
+        };
+        Ok(MySqlTransaction::new(self, connection, Some(branch), left_ms))
     }
 }
 
 impl MySqlInner {
     async fn prepare(&self, branch: BranchId, tx: MySqlTransaction) -> Result<PrepareResult, ResourceError> {
-        match self.branches().get_mut(&branch) {
-            Some(stage @ XaBranchPhase::Working) => *stage = XaBranchPhase::Preparing,
-            _ => return Err(ResourceError::Aborted { branch }),
-        }
-        let Some((_, name)) = tx.branch.clone() else {
+        self.branches.begin_prepare(branch)?;
+        let Some(name) = tx.branch_name().cloned() else {
             return Err(ResourceError::Aborted { branch });
         };
         let owner = ConnectionOwner::Library(tx.isolation);
@@ -102,7 +99,7 @@ impl MySqlInner {
                 Err(error.into())
             }
         };
-        self.branches().remove(&branch);
+        self.branches.lock().remove(&branch);
         prepared
     }
 }

@@ -11,10 +11,10 @@ use super::dialect::DIALECT;
 use super::server::IS_READ_ONLY;
 use super::termination::{is_open_sql, kill_sql};
 use super::transaction_sql::AUTOCOMMIT;
-use super::{MySqlInner, XaBranchPhase, error_number, server, xid};
+use super::{MySqlInner, error_number, server, xid};
 use crate::resource::{BranchContext, FinishResult, ResourceError};
 use crate::stores::sql::{
-    BranchName, PooledConnection, QueryResult, SqlConnection as _, SqlValue, has_commit_marker,
+    BranchName, BranchPhase, PooledConnection, QueryResult, SqlConnection as _, SqlValue, has_commit_marker,
     select_marker_sql, with_timeout,
 };
 
@@ -119,12 +119,12 @@ impl MySqlInner {
         command: &str,
     ) -> Result<DirectFinish, ResourceError> {
         let PreparedBranch { name, pinned, .. } = {
-            let (mut branches, mut prepared) = (self.branches(), self.prepared());
+            let (mut branches, mut prepared) = (self.branches.lock(), self.prepared());
             let at = prepared.iter().position(|prepared| prepared.branch == branch);
             let Some(remembered) = at.and_then(|at| prepared.remove(at)) else {
                 return Ok(DirectFinish::Inconclusive);
             };
-            branches.insert(branch, XaBranchPhase::Finishing);
+            branches.insert(branch, BranchPhase::Finishing);
             remembered
         };
         let finished = match pinned {
@@ -132,7 +132,7 @@ impl MySqlInner {
             None if self.flavor.detaches_on_prepare() => self.finish_detached(&name, command).await,
             None => Ok(self.finish_with_proof(branch, &name, command).await),
         };
-        self.branches().remove(&branch);
+        self.branches.lock().remove(&branch);
         finished
     }
 
@@ -288,7 +288,7 @@ impl MySqlInner {
                 });
             }
         }
-        self.foreign.on_listed(&self.name, names.into_iter());
+        self.foreign.on_listed(&self.sql_store.name, names.into_iter());
         listed.sort_by_key(|listed| listed.context.branch);
         Ok(listed)
     }
@@ -369,7 +369,7 @@ impl MySqlInner {
     }
 
     pub(super) async fn commit(&self, branch: BranchId) -> Result<FinishResult, ResourceError> {
-        if self.branches().contains_key(&branch) {
+        if self.branches.lock().contains_key(&branch) {
             return Err(ResourceError::Busy { branch });
         }
         if self.finish_remembered(branch, "COMMIT").await? == DirectFinish::Applied {
@@ -393,16 +393,8 @@ impl MySqlInner {
     }
 
     pub(super) async fn abort(&self, branch: BranchId) -> Result<FinishResult, ResourceError> {
-        match self.branches().get_mut(&branch) {
-            Some(XaBranchPhase::Preparing | XaBranchPhase::Finishing) => {
-                return Err(ResourceError::Busy { branch });
-            }
-            // The branch's work may continue for a while, but it can no longer be prepared.
-            Some(stage) => {
-                *stage = XaBranchPhase::Aborted;
-                return Ok(FinishResult::Applied);
-            }
-            None => {}
+        if self.branches.abort_working(branch)? {
+            return Ok(FinishResult::Applied);
         }
         if self.finish_remembered(branch, "ROLLBACK").await? == DirectFinish::Applied {
             return Ok(FinishResult::Applied);

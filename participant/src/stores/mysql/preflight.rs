@@ -7,70 +7,67 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use sqlx::MySqlConnection;
 
-use super::dialect::DIALECT;
 use super::flavor::Flavor;
 use super::server::{self, ServerReport, Usage};
-use super::{MySqlInner, error_number, phase_two, quoted, risks, row_locks, schema};
+use super::{MySqlInner, error_number, phase_two, privileges, risks, row_locks, schema};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
 use crate::risk;
 use crate::stores::sql::{
     ConnectionPool, DataLossPolicy, Migrations, OpenMode, PooledConnection, ServerAccess, SqlConnection,
-    SqlValue, SystemTables, with_timeout,
+    SqlOptions, SqlValue, SystemTables, with_timeout,
 };
 
 /// Reading the engine of a table waits for an `ALTER TABLE`, which may be waiting for a prepared branch that this process is
 /// about to finish.
 const TABLE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Validates the server and schema, and creates or migrates the tables.
+/// Validates the server, the role and Synod's tables. Only a service creates or migrates the tables.
 pub(super) async fn open(
     connections: &Arc<ConnectionPool<MySqlConnection>>,
-    schema: &str,
+    options: &SqlOptions,
+    tables: &SystemTables,
     migrations: &Migrations,
-    data_loss: DataLossPolicy,
-) -> Result<(ServerReport, SystemTables, ResourceIdentity), ResourceError> {
+) -> Result<(ServerReport, ResourceIdentity), ResourceError> {
+    let is_service = options.mode == OpenMode::Service;
+    let usage = if is_service {
+        Usage::Messages
+    } else {
+        Usage::Administration
+    };
     let mut connection = connections.acquire().await?;
-    let report = check_server(&mut connection, Usage::Messages, data_loss).await?;
-    if report.access == ServerAccess::ReadOnly {
-        return Err(Invalid(
-            "this server is read-only and may be a replica; connect to the primary".into(),
-        ));
-    }
-    let tables = SystemTables::new(&DIALECT, schema, &quoted(schema));
-    let version = schema::migrate(&mut connection, &tables, migrations).await?;
-    check_privileges(&mut connection, &tables, schema).await?;
-    row_locks::insert_key_slots(&mut connection, &tables).await?;
-    schema::create_procedures(&mut connection, &tables, version).await?;
-    let identity = tables.identity(&mut connection).await?;
-    connection.recycle();
-    Ok((report, tables, identity))
-}
-
-/// Validates the server and Synod's tables, without writing.
-pub(super) async fn open_existing(
-    connections: &Arc<ConnectionPool<MySqlConnection>>,
-    schema: &str,
-    migrations: &Migrations,
-    mode: OpenMode,
-    data_loss: DataLossPolicy,
-) -> Result<(ServerReport, SystemTables, ResourceIdentity), ResourceError> {
-    let mut connection = connections.acquire().await?;
-    let report = check_server(&mut connection, Usage::Administration, data_loss).await?;
-    let tables = SystemTables::new(&DIALECT, schema, &quoted(schema));
-    tables.check_opened(&mut connection).await?;
-    if mode != OpenMode::Recovery {
-        schema::require_usable(&mut connection, &tables, migrations).await?;
+    let report = check_server(&mut connection, usage, options.data_loss).await?;
+    if is_service {
+        if report.access == ServerAccess::ReadOnly {
+            return Err(Invalid(
+                "this server is read-only and may be a replica; connect to the primary".into(),
+            ));
+        }
+        let version = schema::migrate(&mut connection, tables, migrations).await?;
+        check_privileges(&mut connection, tables).await?;
+        row_locks::insert_key_slots(&mut connection, tables).await?;
+        schema::create_procedures(&mut connection, tables, version).await?;
+    } else {
+        tables.check_opened(&mut connection).await?;
+        if options.mode != OpenMode::Recovery {
+            schema::require_usable(&mut connection, tables, migrations).await?;
+        }
     }
     let identity = tables.identity(&mut connection).await?;
+    if is_service && let Some(role) = &options.role {
+        privileges::check_role(&mut connection, report.flavor, role).await?;
+    }
+    if is_service && options.agent_limits.is_some() {
+        privileges::check_procedures(&mut connection, tables).await?;
+    }
     connection.recycle();
-    Ok((report, tables, identity))
+    Ok((report, identity))
 }
 
 /// Checks that the server and the application's tables are suitable for two-phase commit.
 pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceError> {
     let mut connection = inner.sql_store.connections.acquire_reserved().await?;
-    let data_loss = inner.data_loss.for_recheck();
+    let data_loss = inner.sql_store.options.data_loss.for_recheck();
     let report = with_timeout(check_server(&mut connection, inner.usage, data_loss)).await?;
     phase_two::xa_recover(&mut connection).await?;
     if inner.usage != Usage::Branches {
@@ -90,7 +87,7 @@ pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceEr
     match checked.transpose()? {
         Some(()) => connection.recycle(),
         None => tracing::warn!(
-            database = inner.name,
+            database = inner.sql_store.name,
             "skipping the check of the tables' engines, which may be blocked by a schema change; use only InnoDB tables"
         ),
     }
@@ -122,7 +119,6 @@ const DENIED: u16 = 1142;
 async fn check_privileges(
     connection: &mut dyn SqlConnection,
     tables: &SystemTables,
-    schema: &str,
 ) -> Result<(), ResourceError> {
     let no_rows = "SELECT number FROM synod_audit_log WHERE 1 = 0; INSERT INTO synod_audit_log (recorded_at, message) SELECT UTC_TIMESTAMP(), '' FROM DUAL WHERE 1 = 0; \
                    UPDATE synod_audit_log SET message = '' WHERE number = 0; DELETE FROM synod_audit_log WHERE number = 0";
@@ -130,7 +126,7 @@ async fn check_privileges(
         Err(error) if error_number(&error) == Some(DENIED) => Err(Invalid(format!(
             "the role lacks privileges; run `GRANT SELECT, INSERT, UPDATE, DELETE ON {}.* TO …` \
              ({error})",
-            quoted(schema)
+            tables.quoted_schema()
         ))),
         tried => Ok(tried.map(drop)?),
     }

@@ -1,17 +1,19 @@
 //! The transaction handle passed to user code, and the checks around that code (T23).
 
 use std::collections::VecDeque;
-use std::ops::{Deref, DerefMut};
+
 use std::sync::Arc;
 
 use sqlx::MySqlConnection;
 use synod_participant_core::step::StepId;
 
 use super::transaction_sql::{record_handler, script};
-use super::{Isolation, MySqlInner};
+use super::{Isolation, MySqlDatabase, MySqlInner};
 use crate::outbox::Message;
 use crate::resource::{BranchContext, ResourceError};
-use crate::stores::sql::{BranchName, ConnectionCell, PooledConnection, SAVEPOINT, work_error};
+use crate::stores::sql::{
+    BranchName, ConnectionCell, PooledConnection, SAVEPOINT, shared_methods, work_error,
+};
 
 /// See [`base_depth`](crate::stores::sql::SessionSql::base_depth). In a branch, the server rejects `BEGIN`, `COMMIT` and
 /// `ROLLBACK`.
@@ -26,7 +28,7 @@ pub struct MySqlTransaction {
     pub(in crate::stores) connection: ConnectionCell<MySqlConnection>,
     pub(super) store: Arc<MySqlInner>,
     /// `None` outside a branch.
-    pub(super) branch: Option<(BranchContext, BranchName)>,
+    branch: Option<XaBranch>,
     /// For each new inbox message or barrier request, the statement that records it as applied. Runs after its handler
     /// returns.
     pub(super) applied: VecDeque<String>,
@@ -39,32 +41,38 @@ pub struct MySqlTransaction {
     has_savepoint: bool,
 }
 
-impl std::fmt::Debug for MySqlTransaction {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("MySqlTransaction")
-            .field("branch", &self.branch)
-            .finish_non_exhaustive()
-    }
+pub(super) struct XaBranch {
+    pub(super) context: BranchContext,
+    pub(super) name: BranchName,
 }
+
+shared_methods!(Transaction, MySqlTransaction, MySqlConnection);
 
 impl MySqlTransaction {
     pub(super) fn new(
+        database: &MySqlDatabase,
         connection: PooledConnection<MySqlConnection>,
-        store: Arc<MySqlInner>,
-        branch: Option<(BranchContext, BranchName)>,
-        isolation: Isolation,
+        branch: Option<XaBranch>,
         left_ms: u64,
     ) -> Self {
         Self {
-            isolation,
+            isolation: database.isolation,
             steps: Vec::new(),
             left_ms,
             has_savepoint: branch.is_none(),
             connection: ConnectionCell::new(connection),
-            store,
+            store: database.inner.clone(),
             branch,
             applied: VecDeque::new(),
         }
+    }
+
+    pub(super) fn context(&self) -> Option<&BranchContext> {
+        Some(&self.branch.as_ref()?.context)
+    }
+
+    pub(super) fn branch_name(&self) -> Option<&BranchName> {
+        Some(&self.branch.as_ref()?.name)
     }
 
     /// Checks the work so far, and protects it from the next guard or handler. A handler also gets the role and the
@@ -105,54 +113,23 @@ impl MySqlTransaction {
 
     /// Checks the work of a read-only route, and rolls back.
     pub(super) async fn end_read_only(mut self) -> Result<(), ResourceError> {
-        let name = self.branch.as_ref().map(|(_, name)| name);
-        let rollback = self.store.transaction_sql.rollback(name);
+        let rollback = self.store.transaction_sql.rollback(self.branch_name());
         let script = format!("{} {rollback}", self.end_work_sql(0));
         self.pooled().run_after_work(&script).await.map_err(work_error)?;
         self.into_connection().recycle();
         Ok(())
     }
-
-    /// Returns the connection for the library's own statements, which are probed.
-    pub(super) fn pooled(&mut self) -> &mut PooledConnection<MySqlConnection> {
-        self.connection.get_mut()
-    }
-
-    /// Returns the connection. The caller is responsible for ending the transaction.
-    pub(super) fn into_connection(mut self) -> PooledConnection<MySqlConnection> {
-        self.connection
-            .take()
-            .expect("the connection is present until taken")
-    }
-}
-
-impl Deref for MySqlTransaction {
-    type Target = MySqlConnection;
-
-    fn deref(&self) -> &MySqlConnection {
-        self.connection.get()
-    }
-}
-
-impl DerefMut for MySqlTransaction {
-    fn deref_mut(&mut self) -> &mut MySqlConnection {
-        self.connection.get_mut()
-    }
 }
 
 impl Drop for MySqlTransaction {
     fn drop(&mut self) {
-        if let Some((context, _)) = &self.branch {
-            self.store.remove_working(&context.branch);
+        if let Some(context) = self.context() {
+            self.store.branches.remove_working(&context.branch);
         }
-        // Without a runtime, the connection is closed and the server rolls back.
-        if let Some(connection) = self.connection.take()
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-        {
-            let name = self.branch.as_ref().map(|(_, name)| name);
+        self.connection.spawn_rollback(|connection| {
+            let name = self.branch.as_ref().map(|branch| &branch.name);
             let rollback = self.store.transaction_sql.rollback(name);
-            let text = format!("{} {rollback}", connection.restore_sql);
-            runtime.spawn(connection.roll_back(text));
-        }
+            format!("{} {rollback}", connection.restore_sql)
+        });
     }
 }

@@ -38,21 +38,14 @@ impl BarrierStore for PostgresDatabase {
             let found = self.inner.sql_store.tables.run(tx.pooled(), LOCK, values).await?;
             Ok::<_, sqlx::Error>((found, self.read_horizon(tx.pooled(), barrier).await?))
         };
-        match with_timeout(locking).await {
-            Ok((found, horizon)) => {
-                let row = barrier_row(found)?;
-                // The response may follow from this row alone, which the standbys may lack.
-                if row.is_some() {
-                    self.inner.standbys.confirm(tx.pooled()).await?;
-                }
-                Ok((tx, row, horizon))
-            }
-            // Close the connection, because a handler may have deallocated its prepared statements.
-            Err(error) => {
-                tx.into_connection().discard(&error);
-                Err(error.into())
-            }
+        let locked = with_timeout(locking).await;
+        let (found, horizon) = tx.connection.discard_on_error(locked)?;
+        let row = barrier_row(found)?;
+        // The response may follow from this row alone, which the standbys may lack.
+        if row.is_some() {
+            self.inner.standbys.confirm(tx.pooled()).await?;
         }
+        Ok((tx, row, horizon))
     }
 
     async fn commit_step(
@@ -73,10 +66,7 @@ impl BarrierStore for PostgresDatabase {
         let end_work = format!("{} {}", tx.end_work_sql(), tx.pooled().restore_sql);
         tx.pooled().run_after_work(&end_work).await.map_err(work_error)?;
         let written = with_timeout(self.inner.sql_store.tables.run(tx.pooled(), WRITE, values)).await;
-        if let Err(error) = written {
-            tx.into_connection().discard(&error);
-            return Err(work_error(error));
-        }
+        tx.connection.discard_on_error(written).map_err(work_error)?;
         tx.commit().await
     }
 

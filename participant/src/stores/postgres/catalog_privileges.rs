@@ -4,9 +4,9 @@
 //! is already overdue.
 
 use super::dialect::DIALECT;
-use super::{PostgresOptions, role};
+use super::role;
 use crate::resource::ResourceError::{self, Invalid};
-use crate::stores::sql::{OpenMode, SqlConnection, SqlValue, error_code};
+use crate::stores::sql::{OpenMode, SqlConnection, SqlOptions, SqlValue, error_code};
 
 pub(super) const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
@@ -61,7 +61,7 @@ const AGENT_FUNCTIONS: &[&str] = &["pg_lock_status()"];
 /// Fails with the grants that the role lacks. It prepares no statement, so it can precede the check for a pooler.
 pub(super) async fn check(
     connection: &mut dyn SqlConnection,
-    options: &PostgresOptions,
+    options: &SqlOptions,
 ) -> Result<(), ResourceError> {
     let (mut relations, mut functions) = (RELATIONS.to_vec(), FUNCTIONS.to_vec());
     if options.mode == OpenMode::Service {

@@ -21,6 +21,7 @@ pub(super) static DIALECT: Dialect = Dialect {
     // `NOT is_dead` would let the planner choose the index on the whole queue.
     is_not_dead: "NOT coalesce(is_dead, TRUE)",
     any_failure_state: "TRUE",
+    inbox_consumer: "consumer || ''",
     // A restore in place keeps the names. A rename and `pg_upgrade` keep the object ids. A standby keeps both.
     home: "concat(current_database(), '.', ?, ' on server ', (pg_control_system()).system_identifier, chr(10), \
            (SELECT oid FROM pg_database WHERE datname = current_database()), '/', tableoid)",

@@ -108,7 +108,7 @@ impl PostgresInner {
         match self.sql_store.run_check(script).await {
             Ok(_) => self.lock_poller.enable(),
             Err(error) if error_code(&error).as_deref() == Some(INSUFFICIENT_PRIVILEGE) => tracing::warn!(
-                database = self.name,
+                database = self.sql_store.name,
                 %error,
                 "deadlocks on this database's locks will last until the lock timeout; to detect them, grant the role \
                  SELECT on pg_locks, and EXECUTE on pg_lock_status, pg_blocking_pids, pg_prepared_xact and \

@@ -12,9 +12,8 @@ use crate::inbox::Delivery;
 use crate::inbox::store::{BaseStore, DedupState, InboxStore, Retention, digest};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    DEDUP_TIME_COLUMNS, PooledConnection, Replication as _, SqlConnection as _, SqlValue, dedup_times_sql,
-    gtid_hex, horizon_sql, in_lock_order, prune, statement, time_value, transaction_of, with_timeout,
-    work_error,
+    self, DEDUP_TIME_COLUMNS, PooledConnection, Replication as _, SqlConnection as _, SqlValue,
+    dedup_times_sql, gtid_hex, horizon_sql, in_lock_order, statement, time_value, with_timeout, work_error,
 };
 
 fn fence_grants(schema: &str) -> String {
@@ -40,7 +39,7 @@ impl FencingStore for PostgresDatabase {
             )]
         };
         let recording = store.tables.run_in_work(tx, fence_grants, record);
-        let terminate_older = || termination::terminate_older_sql(&self.inner.options, name, token);
+        let terminate_older = || termination::terminate_older_sql(&store.options, name, token);
         let highest = store.await_fence(name, recording, terminate_older).await?;
         Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
     }
@@ -165,16 +164,10 @@ impl InboxStore for PostgresDatabase {
     type Local = PostgresTransaction;
     type Base = Self;
 
+    sql::shared_methods!(InboxStore);
+
     /// Each handler is a subtransaction. With more than 64 in one transaction, all queries on the server slow down.
     const MAX_BATCH_LEN: usize = 64;
-
-    fn connection_count(&self) -> usize {
-        self.inner.sql_store.connections.max_connections
-    }
-
-    fn base(&self) -> &Self {
-        self
-    }
 
     async fn begin_deliveries(
         &self,
@@ -183,34 +176,19 @@ impl InboxStore for PostgresDatabase {
         timeout: Duration,
     ) -> Result<(PostgresTransaction, DedupState), ResourceError> {
         let mut tx = self.begin_local_within(timeout).await?;
-        match with_timeout(self.deduplicate(tx.pooled(), inbox, deliveries, None)).await {
-            Ok(found) => {
-                // A duplicate is acknowledged because of an earlier commit, which the standbys may lack.
-                if found.is_new.contains(&false) {
-                    self.inner.standbys.confirm(tx.pooled()).await?;
-                }
-                Ok((tx, found))
-            }
-            // Close the connection, because a handler may have deallocated its prepared statements.
-            Err(error) => {
-                tx.into_connection().discard(&error);
-                Err(error.into())
-            }
+        let found = with_timeout(self.deduplicate(tx.pooled(), inbox, deliveries, None)).await;
+        let found = tx.connection.discard_on_error(found)?;
+        // A duplicate is acknowledged because of an earlier commit, which the standbys may lack.
+        if found.is_new.contains(&false) {
+            self.inner.standbys.confirm(tx.pooled()).await?;
         }
-    }
-
-    async fn transaction_of(&self, inbox: &str, delivery: &Delivery) -> Result<Option<Gtid>, ResourceError> {
-        transaction_of(&*self.inner.sql_store, inbox, delivery, "consumer || ''").await
-    }
-
-    async fn prune(&self, inbox: &str, retention: Retention) -> Result<u64, ResourceError> {
-        prune(&*self.inner.sql_store, inbox, retention).await
+        Ok((tx, found))
     }
 
     /// A deferred check cannot run at the end of its handler without changing when its own writes are checked. Running
     /// `after_connect` again for each handler would cost more than a commit.
     async fn share(tx: &mut PostgresTransaction) -> Result<bool, ResourceError> {
-        if tx.store.options.after_connect.is_set() {
+        if tx.store.sql_store.connector().after_connect.is_set() {
             return Ok(false);
         }
         let find = "SELECT EXISTS (SELECT FROM pg_trigger WHERE tgdeferrable)";

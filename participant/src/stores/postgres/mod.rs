@@ -169,7 +169,6 @@
 //! rejects a copy made with `TEMPLATE` or from a dump, unless it replaces the original on the same server. A clone of
 //! the whole server looks like a promoted standby, and is rejected only by a process that has attached the original.
 
-mod admin;
 mod barrier;
 mod catalog_privileges;
 mod dialect;
@@ -190,14 +189,14 @@ mod schema;
 #[cfg(feature = "driver")]
 mod scripts;
 mod sequences;
+mod setup_script;
 mod standbys;
 mod steps;
 mod termination;
 mod transaction;
 mod transaction_sql;
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use sqlx::{PgConnection, PgPool};
@@ -211,7 +210,7 @@ use crate::resource::{
 };
 use crate::risk::RiskWatch;
 use crate::spawn_on_drop::spawn_on_drop;
-use crate::stores::sql::{self, SqlStore, SystemDatabase as _};
+use crate::stores::sql::{self, BranchPhase, SqlStore, SystemDatabase as _};
 use crate::stores::{Identify, Rebind};
 
 pub use crate::stores::sql::{Isolation, Savepoint};
@@ -234,15 +233,12 @@ pub struct PostgresDatabase {
 impl std::fmt::Debug for PostgresDatabase {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("PostgresDatabase")
-            .field("name", &self.inner.name)
+            .field("name", &self.inner.sql_store.name)
             .finish_non_exhaustive()
     }
 }
 
 struct PostgresInner {
-    options: PostgresOptions,
-    connector: Arc<sql::DatabaseConnector<PgConnection>>,
-    name: String,
     transaction_sql: transaction_sql::TransactionSql,
     foreign: sql::ForeignBranches,
     standbys: Arc<standbys::Standbys>,
@@ -251,30 +247,7 @@ struct PostgresInner {
     risk_watch: OnceCell<RiskWatch>,
     sql_store: Arc<SqlStore<PgConnection>>,
     /// This process's branches, plus other processes' prepared branches as listed by the database.
-    branches: Mutex<BTreeMap<BranchId, PgBranchPhase>>,
-}
-
-#[derive(Clone, Debug)]
-enum PgBranchPhase {
-    Working,
-    /// Aborted before it was prepared.
-    Aborted,
-    Preparing,
-    /// Known to be prepared on the server, under this name.
-    Prepared(String),
-}
-
-impl PostgresInner {
-    fn branches(&self) -> MutexGuard<'_, BTreeMap<BranchId, PgBranchPhase>> {
-        self.branches.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn remove_working(&self, branch: &BranchId) {
-        let mut branches = self.branches();
-        if let Some(PgBranchPhase::Working | PgBranchPhase::Aborted) = branches.get(branch) {
-            branches.remove(branch);
-        }
-    }
+    branches: sql::BranchPhases,
 }
 
 impl PostgresDatabase {
@@ -300,108 +273,30 @@ impl PostgresDatabase {
     /// A transaction or a handler that takes a connection from it fails, except in [`outside`](crate::outside).
     #[must_use]
     pub fn pool(&self) -> &PgPool {
-        self.inner.connector.pool()
+        self.inner.sql_store.connector().pool()
     }
 
-    /// Binds the database to a different coordinator. No other process may be connected to it.
-    ///
-    /// # Errors
-    /// - [`ResourceError::ForeignClusterId`] if the database is not bound to [`Rebind::from`].
-    /// - [`ResourceError::Invalid`] if `outcomes` does not list exactly the in-doubt branches, or another
-    ///   process is connected.
-    ///
-    /// In these cases nothing was modified. After any other error, some branches may already be resolved;
-    /// [`in_doubt`](ResourceManager::in_doubt) lists the remaining ones.
-    pub async fn rebind(&self, rebind: Rebind) -> Result<(), ResourceError> {
-        sql::rebind(self, &*self.inner.sql_store, &rebind).await
-    }
-
-    /// Gives a copy its own identity, or declares the database to be the original. Open it again afterwards.
-    ///
-    /// # Errors
-    /// Returns [`ResourceError::Invalid`] and modifies nothing if a copy is neither recognized nor forced, or if another
-    /// process is connected to it.
-    pub async fn identify(self, identify: Identify) -> Result<(), ResourceError> {
-        self.inner.sql_store.identify(&self, &identify).await
-    }
-
-    /// Sets the isolation level of branches begun through this handle. Defaults to `READ COMMITTED`. To set
-    /// it for a single branch, use
-    /// `txn.begin(&orders.with(|database| database.isolation(Isolation::Serializable)))`. A later `begin` that continues
-    /// the branch fails if it asks for a stricter level.
-    #[must_use]
-    pub fn isolation(mut self, isolation: Isolation) -> Self {
-        self.isolation = isolation;
-        self
-    }
+    sql::shared_methods!(Database);
 }
 
 impl ResourceManager for PostgresDatabase {
     type Transaction = PostgresTransaction;
 
+    sql::shared_methods!(ResourceManager);
+
     async fn begin(&self, context: &BranchContext) -> Result<PostgresTransaction, ResourceError> {
-        let left_ms = self.inner.sql_store.admit(context)?;
-        let beginning = self.begin_protected(|| sql::remaining_ms(context), Some(context));
-        let begun = tokio::time::timeout(Duration::from_millis(left_ms), beginning).await;
-        let Ok(begun) = begun else {
-            self.inner.sql_store.connections.close_idle();
-            return Err(ResourceError::DeadlineExceeded);
-        };
-        let mut tx = begun?;
+        let begin = |_| self.begin_protected(|| sql::remaining_ms(context), Some(context));
+        let mut tx = self.inner.sql_store.begin_branch(context, begin).await?;
         self.inner
-            .branches()
-            .insert(context.branch, PgBranchPhase::Working);
+            .branches
+            .lock()
+            .insert(context.branch, BranchPhase::Working);
         tx.context = Some(context.clone());
         Ok(tx)
     }
 
-    async fn begin_read_only(&self, context: &BranchContext) -> Result<PostgresTransaction, ResourceError> {
-        let read_only = Self {
-            is_read_only: true,
-            ..self.clone()
-        };
-        read_only.begin(context).await
-    }
-
-    async fn end_read_only(
-        &self,
-        context: &BranchContext,
-        tx: PostgresTransaction,
-    ) -> Result<(), ResourceError> {
-        sql::before_deadline(context, tx.end_read_only()).await
-    }
-
-    async fn prepare(
-        &self,
-        context: &BranchContext,
-        tx: PostgresTransaction,
-    ) -> Result<PrepareResult, ResourceError> {
-        if !Arc::ptr_eq(&tx.store, &self.inner) || tx.context.as_ref() != Some(context) {
-            return Err(ResourceError::Invalid(
-                "the local transaction does not belong to this branch".into(),
-            ));
-        }
-        let left_ms = context.deadline.0.saturating_sub(sql::now().0);
-        let (inner, context) = (self.inner.clone(), context.clone());
-        let preparing = spawn_on_drop(async move { inner.prepare(&context, tx).await });
-        // No server timeout interrupts a prepare that waits for a standby. If the branch is prepared after
-        // our timeout, `in_doubt` lists it and it is aborted.
-        let prepared = tokio::time::timeout(Duration::from_millis(left_ms), preparing).await;
-        prepared.unwrap_or(Err(ResourceError::DeadlineExceeded))
-    }
-
-    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
-        let (inner, branch) = (self.inner.clone(), *branch);
-        spawn_on_drop(async move { inner.commit(branch).await }).await
-    }
-
-    async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
-        let (inner, branch) = (self.inner.clone(), *branch);
-        spawn_on_drop(async move { inner.abort(branch).await }).await
-    }
-
     async fn status(&self, branch: &BranchId) -> Result<BranchState, ResourceError> {
-        if let Some(PgBranchPhase::Working | PgBranchPhase::Preparing) = self.inner.branches().get(branch) {
+        if let Some(BranchPhase::Working | BranchPhase::Preparing) = self.inner.branches.lock().get(branch) {
             return Ok(BranchState::Working);
         }
         let listed = self.inner.list().await?;
@@ -417,56 +312,12 @@ impl ResourceManager for PostgresDatabase {
         self.inner.list().await
     }
 
-    async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
-        let check_two_phase = preflight::check_two_phase(&self.inner);
-        self.inner.sql_store.bind(bind, check_two_phase).await
-    }
-
-    async fn location(&self) -> Result<String, ResourceError> {
-        self.inner.sql_store.location().await
-    }
-
     async fn blocker(&self, branch: &BranchId) -> Option<Blocker> {
         sql::LockPoller::blocker(&self.inner, *branch).await
     }
 
     fn snapshot_point(&self) -> Option<SnapshotPoint> {
         (self.isolation > Isolation::ReadCommitted).then_some(SnapshotPoint::Begin)
-    }
-
-    fn wait_monitor(&self) -> Option<WaitMonitor> {
-        Some(WaitMonitor(self.inner.clone()))
-    }
-
-    fn set_coordinator_link(&self, link: CoordinatorLink) {
-        self.inner.sql_store.recorder().set_link(link);
-    }
-
-    fn risk_monitor(&self) -> RiskMonitor {
-        self.inner.sql_store.risks.clone()
-    }
-
-    fn gate(&self) -> Gate {
-        self.inner.sql_store.gate().clone()
-    }
-
-    fn ledger(&self) -> Option<Ledger> {
-        Some(Ledger(self.inner.sql_store.clone()))
-    }
-
-    fn task_lease(&self, task: &str, ttl: Duration) -> TaskLease {
-        self.inner.sql_store.task_lease(task, ttl)
-    }
-
-    fn enforce_deadlines(&self) {
-        let (inner, owner) = (&self.inner, Arc::downgrade(&self.inner));
-        inner
-            .sql_store
-            .enforce_deadlines(&inner.name, owner, termination::terminate_overdue);
-    }
-
-    fn name(&self) -> String {
-        self.inner.name.clone()
     }
 
     async fn continue_branch(
@@ -480,17 +331,5 @@ impl ResourceManager for PostgresDatabase {
         let cleanup =
             (continuation == Continuation::OtherCall).then_some(transaction_sql::RESTORE_CONSTRAINTS);
         sql::before_deadline(&context, tx.begin_next_work(cleanup)).await
-    }
-
-    async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {
-        sql::forget(&*self.inner.sql_store, watermark).await
-    }
-
-    async fn committed(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {
-        sql::committed(&*self.inner.sql_store, gtids).await
-    }
-
-    async fn record_restore_count(&self, count: u32) -> Result<u32, ResourceError> {
-        sql::record_restore_count(&*self.inner.sql_store, count).await
     }
 }

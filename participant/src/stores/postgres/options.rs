@@ -1,6 +1,6 @@
 //! The options of a PostgreSQL database, and opening it with them.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -9,6 +9,7 @@ use tokio::sync::OnceCell;
 
 use super::driver::DRIVER;
 use super::schema::MIGRATIONS;
+use super::setup_script::setup_script;
 use super::standbys::Standbys;
 use super::transaction_sql::{self, SettingScope, TransactionSql};
 use super::{
@@ -18,46 +19,15 @@ use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, Migrations, OpenMode, SqlConnection as _, SqlStore};
 
 /// Options for opening a [`PostgresDatabase`].
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct PostgresOptions {
-    name: Option<String>,
-    pub(super) mode: OpenMode,
-    next_migration: Option<&'static str>,
+    pub(super) shared: sql::SqlOptions,
     pub(super) schema: Option<String>,
-    pub(super) role: Option<String>,
-    pub(super) max_connections: u32,
-    pub(super) agent_limits: Option<sql::AgentLimits>,
-    pub(super) data_loss: sql::DataLossPolicy,
-    acquire_timeout: Duration,
-    pub(super) after_connect: sql::AfterConnect<PgConnection>,
-    lock_timeout: Duration,
-}
-
-impl Default for PostgresOptions {
-    fn default() -> Self {
-        Self {
-            name: None,
-            mode: OpenMode::Service,
-            next_migration: None,
-            schema: None,
-            role: None,
-            max_connections: 32,
-            agent_limits: None,
-            data_loss: sql::DataLossPolicy::Reject,
-            acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
-            after_connect: sql::AfterConnect::default(),
-            lock_timeout: sql::DEFAULT_LOCK_TIMEOUT,
-        }
-    }
+    after_connect: sql::AfterConnect<PgConnection>,
 }
 
 impl PostgresOptions {
-    /// Sets the database's [display name](crate::resource::ResourceManager::name). Defaults to its name on the server.
-    #[must_use]
-    pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.name = Some(name.into());
-        self
-    }
+    sql::shared_methods!(Options, PostgresDatabase, PgPool);
 
     /// Sets the schema for the `synod_*` tables, which is created if it does not exist. Defaults to `synod`. Services
     /// that share a database but not their outbox or role each need their own.
@@ -75,43 +45,7 @@ impl PostgresOptions {
     /// needs `pg_read_all_stats` and `pg_signal_backend`.
     #[must_use]
     pub fn role(mut self, role: impl Into<String>) -> Self {
-        self.role = Some(role.into());
-        self
-    }
-
-    /// Sets the maximum number of branches that run concurrently in this process, each on its own connection.
-    /// A branch keeps its connection until it is prepared, and further branches wait. Defaults to 32.
-    #[must_use]
-    pub fn max_connections(mut self, count: u32) -> Self {
-        self.max_connections = count.max(1);
-        self
-    }
-
-    #[cfg(feature = "agent")]
-    pub(crate) fn check_url(url: &str) -> Result<(), ResourceError> {
-        DRIVER.check_url(url)
-    }
-
-    #[cfg(feature = "agent")]
-    pub(crate) fn for_agent(mut self, limits: sql::AgentLimits) -> Self {
-        self.agent_limits = Some(limits);
-        self.max_connections(limits.working)
-    }
-
-    /// Turns the rejections of `fsync = off` and of other risks into warnings. Only for `synod dev`.
-    #[cfg(feature = "agent")]
-    #[doc(hidden)]
-    #[must_use]
-    pub fn allow_data_loss(mut self, is_allowed: bool) -> Self {
-        self.data_loss = sql::DataLossPolicy::for_opening(is_allowed);
-        self
-    }
-
-    /// Sets how long a branch waits for a free connection before it fails with a retryable error. Defaults to
-    /// 5 s. See [Connection limits](crate::stores#connection-limits).
-    #[must_use]
-    pub fn acquire_timeout(mut self, timeout: Duration) -> Self {
-        self.acquire_timeout = timeout;
+        self.shared.role = Some(role.into());
         self
     }
 
@@ -156,21 +90,8 @@ impl PostgresOptions {
     /// Sets the maximum wait for a single lock. Defaults to 5 s.
     #[must_use]
     pub fn lock_timeout(mut self, lock_timeout: Duration) -> Self {
-        self.lock_timeout = lock_timeout;
+        self.shared.lock_timeout = lock_timeout;
         self
-    }
-
-    /// Lets Synod's own tests act as a later release, which has one more migration.
-    #[cfg(feature = "simulation")]
-    #[doc(hidden)]
-    #[must_use]
-    pub fn next_migration(mut self, source: &'static str) -> Self {
-        self.next_migration = Some(source);
-        self
-    }
-
-    pub(super) fn migrations(&self) -> Migrations {
-        Migrations::new(&MIGRATIONS, self.next_migration)
     }
 
     /// Opens the database at `url` (`postgres://user:password@host:port/database`), and creates or migrates
@@ -181,126 +102,92 @@ impl PostgresOptions {
     /// - [`ResourceError::Invalid`] if the server or role is unsuitable, or if the tables or routines are neither
     ///   those of this build nor of a compatible release. The message says what to change.
     pub async fn open(self, url: &str) -> Result<PostgresDatabase, ResourceError> {
-        let connector = sql::DatabaseConnector::from_url(DRIVER, url, &self.after_connect)?;
-        let is_pool_used = self.agent_limits.is_none();
-        tokio::spawn(sql::DatabaseConnector::maintain(
-            Arc::downgrade(&connector),
-            is_pool_used,
-        ));
+        let is_pool_used = self.shared.agent_limits.is_none();
+        let connector = sql::DatabaseConnector::from_url(DRIVER, url, &self.after_connect, is_pool_used)?;
         self.open_with(connector).await
-    }
-
-    /// Opens the database of an existing pool. Branches use separate connections created from the pool's
-    /// connect options; these do not count against the pool's limit and run [`after_connect`](Self::after_connect)
-    /// instead of the pool's hook.
-    ///
-    /// sqlx cannot add a hook to an existing pool, so a statement on your own handle of it is not rejected inside a transaction,
-    /// and commits on its own. Prefer [`open`](Self::open), and give the database's `pool()` to the rest of the application.
-    ///
-    /// # Errors
-    /// Same as [`open`](Self::open).
-    pub async fn open_pool(self, pool: &PgPool) -> Result<PostgresDatabase, ResourceError> {
-        let connector = sql::DatabaseConnector::from_pool(DRIVER, pool, &self.after_connect)?;
-        self.open_with(Arc::new(connector)).await
     }
 
     async fn open_with(
         self,
         connector: Arc<sql::DatabaseConnector<PgConnection>>,
     ) -> Result<PostgresDatabase, ResourceError> {
-        let pool = &connector.pool;
-        let options = pool.connect_options();
-        let connector = || connector.clone();
-        let name = self.name.clone();
-        let name = name.unwrap_or_else(|| {
-            options
-                .get_database()
-                .unwrap_or(options.get_username())
-                .to_owned()
-        });
-        let lock_timeout_ms = u64::try_from(self.lock_timeout.as_millis()).unwrap_or(u64::MAX);
-        let session_sql_with = |text: &str, base_depth, role| sql::SessionSql {
-            init: format!(
-                "{text} {} {}; {}",
-                transaction_sql::raise_durability(SettingScope::Session),
-                termination::connection_id_sql(transaction_sql::RESTORE_SQL),
-                role::set_sql(role)
-            ),
-            base_depth,
-            are_running: termination::are_running,
-            other_connections: termination::other_connections,
-            kill: termination::kill_sql,
-        };
+        let options = connector.pool.connect_options();
+        let role = self.shared.role.as_deref();
         // Run the checks first: a statement cannot be prepared behind a pooler.
         let probing = ConnectionPool::new(
-            connector(),
-            session_sql_with("", 0, None),
+            connector.clone(),
+            session_sql("", 0, None),
             1,
-            self.acquire_timeout,
+            self.shared.acquire_timeout,
         );
         let (tables, identity) = preflight::open(&probing, &self, options.get_username()).await?;
         let mut probe = probing.acquire().await?;
         let deadline_settings = termination::DeadlineSettings::read(&mut probe).await?;
         let startup_settings = transaction_sql::read_startup_settings(&mut probe).await?;
         drop(probe);
-        let connections = ConnectionPool::new(
-            connector(),
-            session_sql_with(
-                &format!(
-                    "ROLLBACK; {}",
-                    transaction_sql::set_up_session(&deadline_settings)
-                ),
-                transaction::BASE_DEPTH,
-                self.role.as_deref(),
-            ),
-            self.max_connections as usize,
-            self.acquire_timeout,
+        let settings = format!(
+            "ROLLBACK; {}",
+            transaction_sql::set_up_session(&deadline_settings)
         );
-        let messaging_count = self.agent_limits.map_or(sql::MESSAGING_CONNECTIONS, |limits| {
-            connections.remove_step_quota();
-            limits.messaging
-        });
-        let messaging_connections = ConnectionPool::new(
-            connector(),
-            session_sql_with(message_sql::SESSION_SETTINGS, 0, self.role.as_deref()),
-            messaging_count,
-            self.acquire_timeout,
+        let pools = self.shared.pools(
+            &connector,
+            session_sql(&settings, transaction::BASE_DEPTH, role),
+            session_sql(message_sql::SESSION_SETTINGS, 0, role),
         );
         let standbys = Arc::new(Standbys::default());
-        let recheck = preflight::recheck(&self, &tables, standbys.clone());
-        let risks = self.data_loss.risk_monitor(&name);
+        let recheck = preflight::recheck(&self.shared, &tables, standbys.clone());
+        let name = options.get_database().unwrap_or(options.get_username());
         Ok(PostgresDatabase {
             inner: Arc::new(PostgresInner {
-                connector: connector(),
-                name,
                 transaction_sql: TransactionSql {
                     tables: tables.clone(),
-                    role: self.role.clone(),
+                    role: self.shared.role.clone(),
                     deadline_settings,
                     startup_settings,
-                    lock_timeout_ms,
+                    lock_timeout_ms: u64::try_from(self.shared.lock_timeout.as_millis()).unwrap_or(u64::MAX),
                     has_custom_settings: self.after_connect.is_set(),
                 },
                 lock_poller: sql::LockPoller::default(),
                 sql_store: SqlStore::new(
-                    connections,
-                    messaging_connections,
+                    self.shared,
+                    name,
+                    pools,
                     tables,
                     identity,
                     recheck,
                     Some(standbys.clone()),
-                    risks,
-                )
-                .share_tasks(self.mode),
+                ),
                 standbys,
                 risk_watch: OnceCell::new(),
                 foreign: sql::ForeignBranches::default(),
-                branches: Mutex::default(),
-                options: self,
+                branches: sql::BranchPhases::default(),
             }),
             isolation: Isolation::default(),
             quota: sql::Quota::default(),
             is_read_only: false,
         })
+    }
+
+    /// Returns the script with which an administrator creates the [schema](Self::schema) and all of Synod's objects. The
+    /// shared [role](Self::role) owns them. Without one, `login` is granted their use. Comments at the end have
+    /// the grants for another role that only publishes.
+    #[must_use]
+    pub fn ddl(&self, login: Option<&str>) -> String {
+        setup_script(self, login)
+    }
+}
+
+fn session_sql(settings: &str, base_depth: usize, role: Option<&str>) -> sql::SessionSql<PgConnection> {
+    sql::SessionSql {
+        init: format!(
+            "{settings} {} {}; {}",
+            transaction_sql::raise_durability(SettingScope::Session),
+            termination::connection_id_sql(transaction_sql::RESTORE_SQL),
+            role::set_sql(role)
+        ),
+        base_depth,
+        are_running: termination::are_running,
+        other_connections: termination::other_connections,
+        kill: termination::kill_sql,
     }
 }

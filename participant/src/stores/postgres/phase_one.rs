@@ -9,33 +9,33 @@ use synod_proto::ids::BranchId;
 use tokio::time::Instant;
 
 use super::transaction_sql::gid;
-use super::{PgBranchPhase, PostgresInner, PostgresTransaction, termination};
+use super::{PostgresDatabase, PostgresInner, PostgresTransaction, termination};
 use crate::resource::{BranchContext, PrepareResult, ResourceError, RetryAdvice};
-use crate::stores::sql::{self, BranchName, PooledConnection, Replication as _, error_code, is_deallocated};
+use crate::stores::sql::{
+    self, BranchName, BranchPhase, PooledConnection, Replication as _, error_code, is_deallocated,
+};
 
 /// Interval at which a terminated connection is checked until it has ended.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-impl PostgresInner {
-    pub(super) async fn prepare(
-        &self,
-        context: &BranchContext,
+impl PostgresDatabase {
+    /// Checks the work, confirms its steps and prepares it.
+    pub(super) async fn end_branch(
+        self,
+        context: BranchContext,
         mut tx: PostgresTransaction,
     ) -> Result<PrepareResult, ResourceError> {
-        let branch = context.branch;
-        let left = Duration::from_millis(self.sql_store.admit(context)?);
+        let (inner, branch) = (&*self.inner, context.branch);
+        let left = Duration::from_millis(inner.sql_store.admit(&context)?);
         // A statement whose future was dropped may still be running, and must not keep the branch's locks
         // beyond the deadline. `flush` waits for it, and sends nothing on an idle connection.
         let flushed = tokio::time::timeout(left, tx.pooled().flush()).await;
         flushed
             .map_err(|_| ResourceError::DeadlineExceeded)?
             .map_err(sql::work_error)?;
-        match self.branches().get_mut(&branch) {
-            Some(stage @ PgBranchPhase::Working) => *stage = PgBranchPhase::Preparing,
-            _ => return Err(ResourceError::Aborted { branch }),
-        }
-        let name = BranchName::new(self.sql_store.identity().resource, context);
-        let sql = &self.transaction_sql;
+        inner.branches.begin_prepare(branch)?;
+        let name = BranchName::new(inner.sql_store.identity().resource, &context);
+        let sql = &inner.transaction_sql;
         let owner = tx.owner();
         let end_work = tx.end_work_sql();
         let confirm = std::mem::take(&mut tx.confirm_sql);
@@ -50,19 +50,21 @@ impl PostgresInner {
         };
         let began_at = Instant::now();
         let Err(error) = connection.run_after_work_with(prepare).await else {
-            let confirmed = self
+            let confirmed = inner
                 .standbys
                 .confirm_after(&mut connection, began_at.elapsed())
                 .await;
-            self.branches()
-                .insert(branch, PgBranchPhase::Prepared(gid(&name)));
+            inner
+                .branches
+                .lock()
+                .insert(branch, BranchPhase::Prepared(gid(&name)));
             // A rollback would wait for the standbys too. `in_doubt` lists the branch, and it is aborted later.
             confirmed?;
             connection.has_marker_statement = true;
             connection.recycle();
             return Ok(PrepareResult::Durable);
         };
-        self.branches().remove(&branch);
+        inner.branches.lock().remove(&branch);
         let code = error_code(&error);
         // Only on a connection that is in sync is the error the script's own.
         let is_rolled_back = code.is_some() && connection.run_after_work(&sql.rollback()).await.is_ok();
@@ -74,12 +76,14 @@ impl PostgresInner {
             connection.discard(&error);
             if !is_rolled_back && !matches!(error, sqlx::Error::Io(_)) {
                 // Otherwise `in_doubt` lists the branch if it was prepared, and it is aborted later.
-                let _is_aborted = Box::pin(self.abort_unverified(id, branch)).await;
+                let _is_aborted = Box::pin(inner.abort_unverified(id, branch)).await;
             }
         }
         Err(end_error(error))
     }
+}
 
+impl PostgresInner {
     /// Rolls back a branch that the connection with this id may have prepared, or may be about to.
     async fn abort_unverified(&self, id: u64, branch: BranchId) -> Result<(), ResourceError> {
         while !self

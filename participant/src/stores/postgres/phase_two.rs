@@ -7,13 +7,13 @@ use sqlx::postgres::PgDatabaseError;
 use synod_proto::ids::{BranchId, UnixMillis};
 use tokio::time::Instant;
 
+use super::PostgresInner;
 use super::dialect::DIALECT;
 use super::role::{self, SHARE_A_ROLE};
-use super::{PgBranchPhase, PostgresInner};
 use crate::resource::{FinishResult, InDoubtBranch, ResourceError};
 use crate::stores::sql::{
-    BranchName, Replication as _, SqlConnection as _, has_commit_marker, select_marker_sql, timeout_error,
-    with_timeout,
+    BranchName, BranchPhase, Replication as _, SqlConnection as _, has_commit_marker, select_marker_sql,
+    timeout_error, with_timeout,
 };
 
 /// Timeout for one `COMMIT PREPARED` or `ROLLBACK PREPARED`, after which the call fails and is retried.
@@ -21,17 +21,17 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl PostgresInner {
     async fn find(&self, branch: BranchId) -> Result<Option<String>, ResourceError> {
-        let prepared = |stage: Option<&PgBranchPhase>| match stage {
-            Some(PgBranchPhase::Prepared(known)) => Some(known.clone()),
+        let prepared = |stage: Option<&BranchPhase>| match stage {
+            Some(BranchPhase::Prepared(known)) => Some(known.clone()),
             _ => None,
         };
-        let known = prepared(self.branches().get(&branch));
+        let known = prepared(self.branches.lock().get(&branch));
         if known.is_some() {
             return Ok(known);
         }
         // It may have been prepared by another process or before a restart.
         self.list().await?;
-        Ok(prepared(self.branches().get(&branch)))
+        Ok(prepared(self.branches.lock().get(&branch)))
     }
 
     /// Returns whether the server had the prepared transaction.
@@ -52,7 +52,10 @@ impl PostgresInner {
                     );
                     connection.run_script(set_role).await?;
                     let finished = connection.run_script(text).await;
-                    let restore = format!("RESET ROLE; {}", role::set_sql(self.options.role.as_deref()));
+                    let restore = format!(
+                        "RESET ROLE; {}",
+                        role::set_sql(self.sql_store.options.role.as_deref())
+                    );
                     connection.run_script(restore).await.and(finished)
                 }
                 finished => finished,
@@ -62,7 +65,7 @@ impl PostgresInner {
         let result = tokio::time::timeout(FINISH_TIMEOUT, finishing).await;
         let error = match result.unwrap_or_else(|_| Err(timeout_error("the server has not responded yet"))) {
             Ok(_) => {
-                self.branches().remove(&branch);
+                self.branches.lock().remove(&branch);
                 // If a failover undoes a rollback, the branch is listed and rolled back again.
                 if command == "COMMIT" {
                     self.standbys
@@ -79,7 +82,7 @@ impl PostgresInner {
         match code.map(PgDatabaseError::code) {
             Some("42704") => {
                 connection.recycle();
-                self.branches().remove(&branch);
+                self.branches.lock().remove(&branch);
                 Ok(false)
             }
             Some("42501") => Err(ResourceError::Invalid(format!(
@@ -98,7 +101,7 @@ impl PostgresInner {
     }
 
     pub(super) async fn commit(&self, branch: BranchId) -> Result<FinishResult, ResourceError> {
-        if let Some(PgBranchPhase::Working | PgBranchPhase::Preparing) = self.branches().get(&branch) {
+        if let Some(BranchPhase::Working | BranchPhase::Preparing) = self.branches.lock().get(&branch) {
             return Err(ResourceError::Busy { branch });
         }
         if self.finish(branch, "COMMIT").await? {
@@ -118,14 +121,8 @@ impl PostgresInner {
     }
 
     pub(super) async fn abort(&self, branch: BranchId) -> Result<FinishResult, ResourceError> {
-        match self.branches().get_mut(&branch) {
-            Some(PgBranchPhase::Preparing) => return Err(ResourceError::Busy { branch }),
-            // The branch's work may continue for a while, but it can no longer be prepared.
-            Some(stage @ (PgBranchPhase::Working | PgBranchPhase::Aborted)) => {
-                *stage = PgBranchPhase::Aborted;
-                return Ok(FinishResult::Applied);
-            }
-            Some(PgBranchPhase::Prepared(_)) | None => {}
+        if self.branches.abort_working(branch)? {
+            return Ok(FinishResult::Applied);
         }
         if !self.finish(branch, "ROLLBACK").await? && has_commit_marker(&*self.sql_store, branch).await? {
             return Ok(FinishResult::Unknown(
@@ -141,9 +138,9 @@ impl PostgresInner {
         let Some(cluster_id) = identity.cluster_id else {
             return Ok(Vec::new());
         };
-        let is_prepared = |stage: &PgBranchPhase| matches!(stage, PgBranchPhase::Prepared(_));
+        let is_prepared = |stage: &BranchPhase| matches!(stage, BranchPhase::Prepared(_));
         let mut unlisted: BTreeSet<BranchId> = {
-            let branches = self.branches();
+            let branches = self.branches.lock();
             let known = branches.iter().filter(|(_, stage)| is_prepared(stage));
             known.map(|(branch, _)| *branch).collect()
         };
@@ -180,12 +177,12 @@ impl PostgresInner {
             .rows
             .iter()
             .filter_map(|row| Some(row.first()?.text().to_owned()));
-        self.foreign.on_listed(&self.name, names);
+        self.foreign.on_listed(&self.sql_store.name, names);
         listed.sort_by_key(|listed| listed.context.branch);
-        let mut branches = self.branches();
+        let mut branches = self.branches.lock();
         for (branch, known) in all_known {
             unlisted.remove(&branch);
-            branches.entry(branch).or_insert(PgBranchPhase::Prepared(known));
+            branches.entry(branch).or_insert(BranchPhase::Prepared(known));
         }
         // These were finished by other processes.
         branches.retain(|branch, stage| !(is_prepared(stage) && unlisted.contains(branch)));

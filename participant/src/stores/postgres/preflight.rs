@@ -15,8 +15,8 @@ use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
 use crate::risk::Usage;
 use crate::stores::sql::{
-    BranchName, CheckSettings, ConnectionPool, OpenMode, ServerAccess, SqlConnection, SqlValue, SystemTables,
-    with_timeout,
+    BranchName, CheckSettings, ConnectionPool, OpenMode, ServerAccess, SqlConnection, SqlOptions, SqlValue,
+    SystemTables, with_timeout,
 };
 
 /// Migration tools take unknown tables in the application's schema for drift, and offer to drop them.
@@ -35,15 +35,16 @@ pub(super) async fn open(
     options: &PostgresOptions,
     login: &str,
 ) -> Result<(SystemTables, ResourceIdentity), ResourceError> {
-    let grantee = options.role.as_deref().unwrap_or(login);
+    let shared = &options.shared;
+    let grantee = shared.role.as_deref().unwrap_or(login);
     let acquired = connections.acquire().await;
     let mut connection = acquired.map_err(|error| catalog_privileges::explain_setup_error(error, grantee))?;
-    catalog_privileges::check(&mut connection, options).await?;
+    catalog_privileges::check(&mut connection, shared).await?;
     let status = check_server(&mut connection, None, "0").await?;
     check_pooler(connections, &mut connection).await?;
-    if let Some(role) = &options.role {
+    if let Some(role) = &shared.role {
         role::assume(&mut connection, role).await?;
-        if options.mode == OpenMode::Service {
+        if shared.mode == OpenMode::Service {
             role::check_logins(
                 &mut connection,
                 options.schema.as_deref().unwrap_or(DEFAULT_SCHEMA),
@@ -51,18 +52,18 @@ pub(super) async fn open(
             .await?;
         }
     }
-    check_session(&mut connection, options.role.is_some()).await?;
-    if options.mode != OpenMode::Administration {
+    check_session(&mut connection, shared.role.is_some()).await?;
+    if shared.mode != OpenMode::Administration {
         standbys::check_privilege(&mut connection).await?;
     }
     let tables = tables(&mut connection, options).await?;
     if !status.is_synced {
-        FsyncCheck::new(&tables, options.data_loss)
+        FsyncCheck::new(&tables, shared.data_loss)
             .on_disabled(&mut connection)
             .await?;
     }
-    schema::open(&mut connection, &tables, &options.migrations(), options.mode).await?;
-    sequences::raise(&mut connection, &tables, options.mode).await?;
+    schema::open(&mut connection, &tables, &options.migrations(), shared.mode).await?;
+    sequences::raise(&mut connection, &tables, shared.mode).await?;
     let identity = tables.identity(&mut connection).await?;
     connection.recycle();
     Ok((tables, identity))
@@ -72,9 +73,14 @@ pub(super) async fn open(
 pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), ResourceError> {
     let mut connection = inner.sql_store.connections.acquire_reserved().await?;
     with_timeout(async {
-        check_server(&mut connection, Some(inner.options.max_connections), "0").await?;
+        check_server(
+            &mut connection,
+            Some(inner.sql_store.options.max_connections),
+            "0",
+        )
+        .await?;
         check_role(&mut connection, &inner.sql_store.identity()).await?;
-        match inner.options.mode {
+        match inner.sql_store.options.mode {
             OpenMode::Service => warn_about_objects(&mut connection).await,
             OpenMode::Administration | OpenMode::Recovery => Ok(()),
         }
@@ -82,7 +88,7 @@ pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), Resourc
     .await?;
     connection.recycle();
     inner.check_lock_views().await?;
-    if inner.options.mode == OpenMode::Service {
+    if inner.sql_store.options.mode == OpenMode::Service {
         let usage = |is_bound| Usage::Transactions { is_bound };
         let admitting = || inner.sql_store.admit_usage(usage, risks::inspect);
         inner.risk_watch.get_or_try_init(admitting).await?;
@@ -92,7 +98,7 @@ pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), Resourc
 
 /// Returns the checks that are repeated while the service runs.
 pub(super) fn recheck(
-    options: &PostgresOptions,
+    options: &SqlOptions,
     tables: &SystemTables,
     standbys: Arc<Standbys>,
 ) -> CheckSettings<PgConnection> {

@@ -12,7 +12,7 @@ use super::transaction_sql::{
     DROPPED_LOGIN, FORBID_WRITES, NOT_PRIMARY, SERVER_FINGERPRINT, TransactionSql, end_read_only_work,
     find_snapshot, forbid_commit, gid,
 };
-use super::{Isolation, PgBranchPhase, PostgresDatabase, termination};
+use super::{Isolation, PostgresDatabase, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::digest;
 use crate::outbox::{Message, PublishError};
@@ -21,7 +21,7 @@ use crate::stores::sql::scripts::{
     AppliedMessages, BarrierSql, JoinedScripts, MessageIdentity, Record, ScriptStore, Scripts, oldest_time,
 };
 use crate::stores::sql::{
-    BranchName, ConnectionOwner, Enlistment, Fingerprint, Replication as _, ReplicationError,
+    BranchName, BranchPhase, ConnectionOwner, Enlistment, Fingerprint, Replication as _, ReplicationError,
     SqlConnection as _, SqlValue, Statement, in_lock_order, statement, termination_delay_ms, time_value,
     with_timeout,
 };
@@ -198,7 +198,7 @@ impl ScriptStore for PostgresDatabase {
     async fn fingerprint(&self) -> Result<Fingerprint, ResourceError> {
         self.inner
             .sql_store
-            .read_fingerprint(fingerprint_sql(self.inner.options.role.is_some()))
+            .read_fingerprint(fingerprint_sql(self.inner.sql_store.options.role.is_some()))
             .await
     }
 
@@ -303,8 +303,8 @@ impl ScriptStore for PostgresDatabase {
     }
 
     fn remember_prepared(&self, _: Enlistment, context: &BranchContext) {
-        let prepared = PgBranchPhase::Prepared(gid(&self.branch_name(context)));
-        self.inner.branches().insert(context.branch, prepared);
+        let prepared = BranchPhase::Prepared(gid(&self.branch_name(context)));
+        self.inner.branches.lock().insert(context.branch, prepared);
     }
 
     fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {
@@ -339,7 +339,7 @@ impl ScriptStore for PostgresDatabase {
 
     async fn terminate(&self, tag: u64) -> Result<bool, ResourceError> {
         let terminate = termination::terminate_sql(
-            &self.inner.options,
+            &self.inner.sql_store.options,
             &format!("application_name LIKE 'synod:% {tag:x}'"),
         );
         Ok(!self.inner.sql_store.run_check(terminate).await?.rows.is_empty())

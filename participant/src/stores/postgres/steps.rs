@@ -4,22 +4,18 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sqlx::PgConnection;
 use synod_participant_core::step::{Intent, Phase, StepId};
 use synod_proto::ids::Gtid;
 
 use super::{Isolation, PostgresDatabase, PostgresTransaction};
 use crate::outbox::Message;
 use crate::outbox::store::source_of;
-use crate::resource::ResourceError;
+use crate::resource::{Connection, ResourceError};
 use crate::steps::store::StepStore;
 use crate::stores::sql;
 
 impl StepStore for PostgresDatabase {
-    fn for_steps(mut self) -> Self {
-        self.quota = sql::Quota::Steps;
-        self.isolation(Isolation::ReadCommitted)
-    }
+    sql::shared_methods!(StepStore);
 
     fn confirm_at_prepare(&self, tx: &mut PostgresTransaction, steps: &[(StepId, Option<Message>)]) -> bool {
         // A stricter level's snapshot may be older than the intents.
@@ -47,17 +43,5 @@ impl StepStore for PostgresDatabase {
             let _ = write!(tx.confirm_sql, "SELECT {schema}.synod_confirm_step({arguments});");
         }
         true
-    }
-
-    async fn insert_intent(&self, topic: &str, intent: Intent, cancel: Bytes) -> Result<(), ResourceError> {
-        sql::insert_intent(&*self.inner.sql_store, topic, intent, &cancel).await
-    }
-
-    async fn list_intents(&self, topic: &str, gtid: Option<Gtid>) -> Result<Vec<Intent>, ResourceError> {
-        sql::list_intents(&*self.inner.sql_store, topic, gtid).await
-    }
-
-    async fn take_intent(&self, tx: &mut PgConnection, id: StepId) -> Result<Option<Bytes>, ResourceError> {
-        sql::take_intent(&self.inner.sql_store.tables, tx, id).await
     }
 }

@@ -7,9 +7,11 @@ use std::sync::Arc;
 use sqlx::PgConnection;
 use synod_proto::ids::{FencingToken, Gtid};
 
+use super::PostgresInner;
 use super::dialect::DIALECT;
-use super::{PostgresInner, PostgresOptions};
-use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection, gtid_hex, termination_delay_ms};
+use crate::stores::sql::{
+    QueryFuture, QueryResult, SqlConnection, SqlOptions, gtid_hex, termination_delay_ms,
+};
 
 /// A connection's id, computed from its row in `pg_stat_activity`. The low 32 bits are the process id. The high
 /// bits come from the start time, because the operating system reuses process ids.
@@ -64,7 +66,7 @@ pub(super) fn other_connections(connection: &mut PgConnection) -> QueryFuture<'_
 /// Returns the statement that terminates this service's connections to this database that match `condition`, and
 /// returns their process ids. It spares a transaction that has already committed or prepared locally and waits
 /// for a standby.
-pub(super) fn terminate_sql(options: &PostgresOptions, condition: &str) -> String {
+pub(super) fn terminate_sql(options: &SqlOptions, condition: &str) -> String {
     let is_own = match options.role {
         None => "usename = session_user",
         // A login that has been dropped keeps its connections. A superuser's would make the statement fail.
@@ -152,10 +154,8 @@ pub(super) fn published_name(left_ms: u64, gtid: Option<Gtid>, name: &str) -> St
 pub(super) async fn terminate_overdue(inner: Arc<PostgresInner>) -> Result<QueryResult, sqlx::Error> {
     let is_overdue = "xact_start + substring(application_name FROM '^synod:([0-9]{1,10})ms')::bigint \
                       * interval '1 ms' < statement_timestamp()";
-    inner
-        .sql_store
-        .run_check(terminate_sql(&inner.options, is_overdue))
-        .await
+    let store = &inner.sql_store;
+    store.run_check(terminate_sql(&store.options, is_overdue)).await
 }
 
 /// Records a fencing token, and publishes it first in two advisory locks, which hold 32 bits each. Parameters:
@@ -169,7 +169,7 @@ pub(super) const RECORD_TOKEN: &str = "WITH published AS MATERIALIZED (SELECT na
 
 /// Returns the statement that terminates each transaction with an older token that blocks one with `token`. The
 /// locks of a prepared branch have no process id.
-pub(super) fn terminate_older_sql(options: &PostgresOptions, name: &str, token: FencingToken) -> String {
+pub(super) fn terminate_older_sql(options: &SqlOptions, name: &str, token: FencingToken) -> String {
     let is_blocker = "pid IN (WITH fence AS (SELECT hashtext(encode(?, 'hex')) AS hash, ? AS own), \
          holders AS (SELECT pid, max(objid::bigint) FILTER (WHERE classid = hash::oid) << 32 \
          | max(objid::bigint) FILTER (WHERE classid = (~ hash)::oid) AS token FROM pg_locks, fence \

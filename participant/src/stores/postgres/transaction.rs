@@ -1,6 +1,5 @@
 //! The PostgreSQL transaction handle passed to user code, and the checks around that code (T23).
 
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use sqlx::PgConnection;
@@ -10,7 +9,7 @@ use super::{Isolation, PostgresDatabase, PostgresInner, transaction_sql};
 use crate::resource::{BranchContext, ResourceError, RetryAdvice};
 use crate::stores::sql::{
     ConnectionCell, ConnectionOwner, PooledConnection, Replication as _, SqlConnection as _, SqlValue,
-    with_timeout, work_error,
+    shared_methods, with_timeout, work_error,
 };
 
 /// See [`base_depth`](crate::stores::sql::SessionSql::base_depth). After fewer failures than this, all statements fail.
@@ -31,13 +30,7 @@ pub struct PostgresTransaction {
     pub(super) confirm_sql: String,
 }
 
-impl std::fmt::Debug for PostgresTransaction {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PostgresTransaction")
-            .field("context", &self.context)
-            .finish_non_exhaustive()
-    }
-}
+shared_methods!(Transaction, PostgresTransaction, PgConnection);
 
 impl PostgresDatabase {
     /// Begins a local transaction that the application's code can neither commit nor continue after a rollback.
@@ -80,7 +73,7 @@ impl PostgresTransaction {
     /// Checks the work so far, and protects it from the next guard or handler. With `cleanup`, that work is another
     /// handler's: the deferred checks run now, the role and the settings are reset, and then `cleanup` runs.
     pub(super) async fn begin_next_work(&mut self, cleanup: Option<&str>) -> Result<(), ResourceError> {
-        let gtid = self.context.as_ref().map(|context| context.branch.gtid);
+        let gtid = self.context().map(|context| context.branch.gtid);
         let store = self.store.clone();
         let timeouts = store.transaction_sql.limit_time(self.owner(), self.left_ms, gtid);
         let startup_settings = &store.transaction_sql.startup_settings;
@@ -89,8 +82,9 @@ impl PostgresTransaction {
         self.has_savepoint = true;
         let connection = self.pooled();
         connection.run_after_work(&script).await.map_err(work_error)?;
-        if cleanup.is_some() && store.options.after_connect.is_set() {
-            let restored = with_timeout(store.options.after_connect.run(connection)).await;
+        let after_connect = &store.sql_store.connector().after_connect;
+        if cleanup.is_some() && after_connect.is_set() {
+            let restored = with_timeout(after_connect.run(connection)).await;
             restored.map_err(|error| match ResourceError::from(error) {
                 error if error.retry_advice() != RetryAdvice::Permanent => error,
                 error => ResourceError::Invalid(format!(
@@ -103,13 +97,17 @@ impl PostgresTransaction {
         Ok(())
     }
 
+    pub(super) fn context(&self) -> Option<&BranchContext> {
+        self.context.as_ref()
+    }
+
     pub(super) fn owner(&self) -> ConnectionOwner {
         ConnectionOwner::Library(self.isolation)
     }
 
     /// Returns the SQL that checks the last work, and permits the commit.
     pub(super) fn end_work_sql(&self) -> String {
-        let branch = self.context.as_ref().map(|context| context.branch);
+        let branch = self.context().map(|context| context.branch);
         self.store
             .transaction_sql
             .end_work(self.owner(), self.has_savepoint, branch)
@@ -142,44 +140,14 @@ impl PostgresTransaction {
         self.into_connection().recycle();
         Ok(())
     }
-
-    /// Returns the connection for the library's own statements, which are probed.
-    pub(super) fn pooled(&mut self) -> &mut PooledConnection<PgConnection> {
-        self.connection.get_mut()
-    }
-
-    /// Returns the connection. The caller is responsible for ending the transaction.
-    pub(super) fn into_connection(mut self) -> PooledConnection<PgConnection> {
-        self.connection
-            .take()
-            .expect("the connection is present until taken")
-    }
-}
-
-impl Deref for PostgresTransaction {
-    type Target = PgConnection;
-
-    fn deref(&self) -> &PgConnection {
-        self.connection.get()
-    }
-}
-
-impl DerefMut for PostgresTransaction {
-    fn deref_mut(&mut self) -> &mut PgConnection {
-        self.connection.get_mut()
-    }
 }
 
 impl Drop for PostgresTransaction {
     fn drop(&mut self) {
         if let Some(context) = &self.context {
-            self.store.remove_working(&context.branch);
+            self.store.branches.remove_working(&context.branch);
         }
-        // Without a runtime, the connection is closed and the server rolls back.
-        if let Some(connection) = self.connection.take()
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-        {
-            runtime.spawn(connection.roll_back(self.store.transaction_sql.rollback()));
-        }
+        self.connection
+            .spawn_rollback(|_| self.store.transaction_sql.rollback());
     }
 }

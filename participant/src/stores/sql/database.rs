@@ -1,7 +1,7 @@
 //! Access to Synod's system tables outside the user's transactions.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 
 use sqlx::Connection;
@@ -11,6 +11,8 @@ use tokio::time::Instant;
 use super::connection::{QueryResult, SqlConnection, SqlxConnection};
 use super::dialect::Dialect;
 use super::leases::SqlLeases;
+use super::options::{ConnectionPools, SqlOptions};
+use super::pool::connector::DatabaseConnector;
 use super::pool::server_check::{CheckSettings, ServerCheck};
 use super::pool::timeouts::with_timeout;
 use super::pool::{ConnectionPool, PooledConnection};
@@ -23,31 +25,6 @@ use crate::resource::{BranchContext, Gate, ResourceError, ResourceIdentity};
 use crate::risk::{AcceptanceTable, RiskMonitor};
 use crate::stores::check_cluster_id;
 use crate::task_lease::{TaskLease, TaskLeases};
-
-/// Maximum number of connections for the outbox's tables and for pruning, including the one that waits for hints.
-pub(in crate::stores) const MESSAGING_CONNECTIONS: usize = 5;
-
-/// The connection limits of a process in which the application runs no SQL.
-#[derive(Clone, Copy, Debug)]
-#[cfg_attr(not(feature = "agent"), expect(dead_code, reason = "only the agent has them"))]
-pub(crate) struct AgentLimits {
-    pub(in crate::stores) working: u32,
-    pub(in crate::stores) messaging: usize,
-}
-
-#[cfg(feature = "agent")]
-impl AgentLimits {
-    /// Two each for phase 2 and for leases, one for probes, and one more for each pool.
-    pub(crate) const MIN_TOTAL: u32 = 7;
-
-    pub(crate) fn for_total(total: u32) -> Self {
-        let extra = total.saturating_sub(Self::MIN_TOTAL);
-        Self {
-            working: 1 + extra.div_ceil(2),
-            messaging: 1 + extra as usize / 2,
-        }
-    }
-}
 
 /// Access to the `synod_*` tables of one database. Each call uses a connection from the resource manager's
 /// pool.
@@ -89,13 +66,14 @@ pub(in crate::stores) trait SystemDatabase: AcceptanceTable {
 
 /// State shared by the resource managers of all SQL databases.
 pub(in crate::stores) struct SqlStore<C: Connection> {
+    pub(in crate::stores) name: String,
+    pub(in crate::stores) options: SqlOptions,
     pub(in crate::stores) connections: Arc<ConnectionPool<C>>,
     pub(in crate::stores) tables: SystemTables,
     pub(super) messaging_connections: Arc<ConnectionPool<C>>,
     pub(super) server_check: Arc<ServerCheck<C>>,
     /// `None` if the server cannot tell what its replicas have.
     pub(super) replication: Option<Arc<dyn Replication>>,
-    dialect: &'static Dialect,
     identity: Mutex<ResourceIdentity>,
     /// The runtime that opened the database. An inbox may be built outside it.
     pub(super) runtime: tokio::runtime::Handle,
@@ -103,46 +81,49 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     poller: PollerSlot,
     hints: Arc<Hints>,
     leases: Arc<SqlLeases>,
-    /// Unset in a tool, which must not leave its work to a service, and may have opened tables without leases.
-    task_leases: OnceLock<Arc<TaskLeases>>,
+    /// `None` in a tool, which must not leave its work to a service, and may have opened tables without leases.
+    task_leases: Option<Arc<TaskLeases>>,
     recorder: Arc<DeliveryRecorder>,
     gate: Gate,
     pub(in crate::stores) risks: RiskMonitor,
 }
 
 impl<C: SqlxConnection> SqlStore<C> {
+    /// `default_name` is the database's name on the server.
     pub(in crate::stores) fn new(
-        connections: Arc<ConnectionPool<C>>,
-        messaging_connections: Arc<ConnectionPool<C>>,
+        options: SqlOptions,
+        default_name: &str,
+        pools: ConnectionPools<C>,
         tables: SystemTables,
         identity: ResourceIdentity,
         check_settings: CheckSettings<C>,
         replication: Option<Arc<dyn Replication>>,
-        risks: RiskMonitor,
     ) -> Arc<Self> {
-        let dialect = tables.dialect();
         let server_check = Arc::new(ServerCheck {
             settings: check_settings,
-            dialect,
             tables: tables.clone(),
             identity: Mutex::new(identity.clone()),
             is_attached: AtomicBool::new(false),
             last_server: AtomicU64::new(0),
         });
-        for pool in [&connections, &messaging_connections] {
+        for pool in [&pools.main, &pools.messaging] {
             pool.server_check.get_or_init(|| server_check.clone());
             pool.expire_idle_checks();
             tokio::spawn(ConnectionPool::maintain(Arc::downgrade(pool)));
         }
+        let name = options.name.as_deref().unwrap_or(default_name).to_owned();
+        let leases = SqlLeases::new(pools.main.clone(), tables.clone());
         Arc::new(Self {
-            leases: SqlLeases::new(connections.clone(), tables.clone(), dialect),
-            task_leases: OnceLock::new(),
-            connections,
+            task_leases: (options.mode == OpenMode::Service).then(|| TaskLeases::new(leases.clone())),
+            leases,
+            risks: options.data_loss.risk_monitor(&name),
+            name,
+            options,
+            connections: pools.main,
             tables,
-            messaging_connections,
+            messaging_connections: pools.messaging,
             server_check,
             replication,
-            dialect,
             identity: Mutex::new(identity),
             runtime: tokio::runtime::Handle::current(),
             deadline_task: Once::new(),
@@ -150,17 +131,11 @@ impl<C: SqlxConnection> SqlStore<C> {
             hints: Arc::default(),
             recorder: Arc::default(),
             gate: Gate::default(),
-            risks,
         })
     }
 
-    /// Lets the processes of a service run each periodic task once.
-    pub(in crate::stores) fn share_tasks(self: Arc<Self>, mode: OpenMode) -> Arc<Self> {
-        if mode == OpenMode::Service {
-            self.task_leases
-                .get_or_init(|| TaskLeases::new(self.leases.clone()));
-        }
-        self
+    pub(in crate::stores) fn connector(&self) -> &DatabaseConnector<C> {
+        &self.connections.connector
     }
 
     async fn acquire(&self) -> Result<PooledConnection<C>, ResourceError> {
@@ -227,7 +202,7 @@ impl<C: SqlxConnection> SqlStore<C> {
     fn in_transaction(&self, statements: &str) -> String {
         format!(
             "{};\n{};\nCOMMIT",
-            self.dialect.begin,
+            self.dialect().begin,
             self.tables.sql(statements)
         )
     }
@@ -241,12 +216,26 @@ impl<C: SqlxConnection> SqlStore<C> {
             left_ms => Ok(left_ms),
         }
     }
+
+    /// Admits a branch, and runs `begin` with the milliseconds that are left until its deadline.
+    pub(in crate::stores) async fn begin_branch<T, Fut: Future<Output = Result<T, ResourceError>>>(
+        &self,
+        context: &BranchContext,
+        begin: impl FnOnce(u64) -> Fut,
+    ) -> Result<T, ResourceError> {
+        let left_ms = self.admit(context)?;
+        let begun = tokio::time::timeout(Duration::from_millis(left_ms), begin(left_ms)).await;
+        begun.unwrap_or_else(|_| {
+            self.connections.close_idle();
+            Err(ResourceError::DeadlineExceeded)
+        })
+    }
 }
 
 #[tonic::async_trait]
 impl<C: SqlxConnection> SystemDatabase for SqlStore<C> {
     fn dialect(&self) -> &'static Dialect {
-        self.dialect
+        self.tables.dialect()
     }
 
     fn poller(&self) -> &PollerSlot {
@@ -262,7 +251,7 @@ impl<C: SqlxConnection> SystemDatabase for SqlStore<C> {
     }
 
     fn task_lease(&self, task: &str, ttl: Duration) -> TaskLease {
-        let leases = self.task_leases.get();
+        let leases = self.task_leases.as_ref();
         leases.map_or_else(TaskLease::default, |leases| leases.lease(task, ttl))
     }
 

@@ -29,6 +29,8 @@ pub(in crate::stores) struct Dialect {
     pub(in crate::stores) is_not_dead: &'static str,
     /// A true condition that lets a search by key continue to the message id.
     pub(in crate::stores) any_failure_state: &'static str,
+    /// Expression for the column `consumer` of `synod_inbox` with which the server chooses the primary key.
+    pub(in crate::stores) inbox_consumer: &'static str,
     /// Expression on `synod_resource` for where the tables are, given the name of their schema. Its lines are
     /// alternative descriptions, the first for people. A failover keeps at least one, and a copy should change all.
     pub(in crate::stores) home: &'static str,

@@ -79,12 +79,11 @@ impl SqlLeases {
     pub(in crate::stores) fn new<C: SqlxConnection>(
         connections: Arc<ConnectionPool<C>>,
         tables: SystemTables,
-        dialect: &'static Dialect,
     ) -> Arc<Self> {
         Arc::new(Self {
             connection: Box::new(connections),
+            dialect: tables.dialect(),
             tables,
-            dialect,
         })
     }
 

@@ -14,10 +14,12 @@ mod health;
 mod isolation;
 mod leases;
 mod messages;
+mod options;
 mod pool;
 mod read_bound;
 mod replication;
 mod schema;
+mod shared_methods;
 pub(super) mod statement;
 mod tables;
 mod time;
@@ -32,6 +34,7 @@ pub(crate) use branches::enlistment;
 pub(super) use branches::foreign_branches::ForeignBranches;
 pub(crate) use branches::lock_waits::BranchTag;
 pub(super) use branches::lock_waits::{LockOwner, LockPoller, LockViews, ServerWait, local_session};
+pub(super) use branches::phases::{BranchPhase, BranchPhases};
 pub use branches::savepoint::Savepoint;
 #[cfg(all(test, feature = "agent"))]
 pub(super) use branches::script_samples;
@@ -41,8 +44,7 @@ pub(super) use branches::termination::termination_delay_ms;
 #[cfg(feature = "postgres")]
 pub(super) use connection::escape_nul;
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
-pub(crate) use database::AgentLimits;
-pub(super) use database::{MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
+pub(super) use database::{SqlStore, SystemDatabase};
 pub(super) use dialect::Dialect;
 pub use isolation::Isolation;
 pub(super) use messages::hint_connection::HINT_CHECK_INTERVAL;
@@ -54,6 +56,10 @@ pub(super) use messages::outbox::SqlOutboxTables;
 pub(super) use messages::outbox_rows::encode_headers;
 pub(super) use messages::outbox_rows::{MESSAGE_COLUMNS, in_queue, is_on_side, published_values};
 pub(super) use messages::steps::{insert_intent, list_intents, take_intent};
+#[cfg(feature = "agent")]
+pub(crate) use options::AgentLimits;
+pub(super) use options::SqlOptions;
+#[cfg(any(feature = "mysql", feature = "agent"))]
 pub(crate) use pool::DEFAULT_LOCK_TIMEOUT;
 pub(super) use pool::connection_cell::ConnectionCell;
 #[cfg(feature = "sea-orm")]
@@ -72,9 +78,7 @@ pub(super) use pool::work::is_deallocated;
 pub(super) use pool::work::{ConnectionOwner, SAVEPOINT, release_sql, work_error};
 #[cfg(any(feature = "mysql", feature = "driver"))]
 pub(crate) use pool::work::{Enlistment, Fingerprint};
-pub(super) use pool::{
-    ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, QueryFuture, Quota, SessionSql,
-};
+pub(super) use pool::{ConnectionPool, PooledConnection, QueryFuture, Quota, SessionSql};
 #[cfg(feature = "postgres")]
 pub(super) use read_bound::MAX_BLOCKERS;
 pub(super) use read_bound::{BoundUse, ServerBound};
@@ -89,6 +93,7 @@ pub(super) use schema::risks::{SELECT_ACCEPTANCES, decode_acceptances};
 #[cfg(feature = "mysql")]
 pub(super) use schema::with_checksum;
 pub(super) use schema::{Migrations, Migrator, SchemaVersion};
+pub(super) use shared_methods::shared_methods;
 #[cfg(feature = "postgres")]
 pub(super) use statement::unindexed;
 pub(super) use statement::{MessageSql, Statement, duration_value, gtid_hex, statement, time_value};

@@ -8,6 +8,7 @@ pub(crate) mod enlistment;
 pub(super) mod foreign_branches;
 mod ledger;
 pub(super) mod lock_waits;
+pub(super) mod phases;
 pub(super) mod savepoint;
 #[cfg(all(test, feature = "agent"))]
 pub(in crate::stores) mod script_samples;

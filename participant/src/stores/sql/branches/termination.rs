@@ -15,6 +15,7 @@ use crate::stores::sql::connection::{QueryResult, SqlxConnection};
 use crate::stores::sql::database::{SqlStore, SystemDatabase as _};
 use crate::stores::sql::pool::QueryFuture;
 use crate::stores::sql::pool::timeouts::timeout_error;
+use crate::stores::sql::pool::work::error_code;
 use crate::task_lease::{SHORT_TTL, new_holder_name};
 
 /// Time after the deadline in which a running process can still roll back, and keep its connection.
@@ -37,13 +38,8 @@ pub(in crate::stores) fn termination_delay_ms(left_ms: u64) -> u64 {
         .min(i32::MAX.unsigned_abs().into())
 }
 
-/// Returns whether a `KILL` failed because there is no such connection.
-#[cfg(feature = "mysql")]
-fn is_unknown_connection(error: &sqlx::Error) -> bool {
-    let error = error.as_database_error();
-    let error = error.and_then(|error| error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>());
-    error.is_some_and(|error| error.number() == 1094)
-}
+/// The error number with which a `KILL` on MySQL fails if there is no such connection.
+const UNKNOWN_CONNECTION: &str = "1094";
 
 impl<C: SqlxConnection> SqlStore<C> {
     /// Runs queries that look for connections or terminate them, on a reserved connection.
@@ -63,8 +59,9 @@ impl<C: SqlxConnection> SqlStore<C> {
         self.check(|connection| {
             Box::pin(async move {
                 match connection.run_script(script).await {
-                    #[cfg(feature = "mysql")]
-                    Err(error) if is_unknown_connection(&error) => Ok(QueryResult::default()),
+                    Err(error) if error_code(&error).as_deref() == Some(UNKNOWN_CONNECTION) => {
+                        Ok(QueryResult::default())
+                    }
                     result => result,
                 }
             })
@@ -77,7 +74,7 @@ impl<C: SqlxConnection> SqlStore<C> {
     /// that it terminated.
     pub(in crate::stores) fn enforce_deadlines<T, Fut>(
         self: &Arc<Self>,
-        database: &str,
+
         owner: Weak<T>,
         terminate_overdue: fn(Arc<T>) -> Fut,
     ) where
@@ -85,7 +82,7 @@ impl<C: SqlxConnection> SqlStore<C> {
         Fut: Future<Output = Result<QueryResult, sqlx::Error>> + Send + 'static,
     {
         self.connections.keep_reserve();
-        let (database, store) = (database.to_owned(), Arc::downgrade(self));
+        let (database, store) = (self.name.clone(), Arc::downgrade(self));
         let holder = new_holder_name();
         let enforcing = async move {
             loop {
@@ -94,7 +91,7 @@ impl<C: SqlxConnection> SqlStore<C> {
                     return;
                 };
                 // Another login may be unable to see or terminate this one's connections.
-                let task = format!("terminate as {}", store.connections.connector.user_name());
+                let task = format!("terminate as {}", store.connector().user_name());
                 let lease = store.task_lease(&task, SHORT_TTL).held_as(&holder);
                 if !lease.is_due().await {
                     continue;

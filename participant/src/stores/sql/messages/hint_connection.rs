@@ -42,12 +42,12 @@ impl<C: SqlxConnection> SqlStore<C> {
 impl<C: SqlxConnection> HintPermit<'_, C> {
     /// Returns the options of the latest login, with the current credentials.
     pub(in crate::stores) fn connect_options(&self) -> C::Options {
-        self.store.connections.connector.current_options()
+        self.store.connector().current_options()
     }
 
     /// Returns false if the connection belongs to a previous user, or if the server has refused a more important one.
     pub(in crate::stores) fn is_valid(&self) -> bool {
-        let connector = &self.store.connections.connector;
+        let connector = self.store.connector();
         !connector.is_outdated(self.granted_at.elapsed()) && !self.store.is_server_full()
     }
 }

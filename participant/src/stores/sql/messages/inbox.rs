@@ -45,14 +45,13 @@ pub(in crate::stores) fn horizon_sql(sql: &dyn MessageSql, inbox: Statement) -> 
     )
 }
 
-/// See [`InboxStore::transaction_of`](crate::inbox::store::InboxStore::transaction_of). `consumer_column` is an
-/// expression for that column with which the server chooses the primary key.
+/// See [`InboxStore::transaction_of`](crate::inbox::store::InboxStore::transaction_of).
 pub(in crate::stores) async fn transaction_of(
     database: &dyn SystemDatabase,
     inbox: &str,
     delivery: &Delivery,
-    consumer_column: &str,
 ) -> Result<Option<Gtid>, ResourceError> {
+    let consumer_column = database.dialect().inbox_consumer;
     let select = statement!(
         format!(
             "SELECT coalesce(gtid, '') FROM ? WHERE {consumer_column} = ? AND topic = ? AND source = ? AND id = ?"

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use sqlx::Connection;
 
 use super::PooledConnection;
+use crate::stores::sql::connection::SqlxConnection;
 
 const IN_USE: &str = "the transaction's connection is in use by one of its SeaORM savepoints or streams";
 
@@ -66,5 +67,27 @@ impl<C: Connection> ConnectionCell<C> {
         exclusive
             .take()
             .or_else(|| self.shared.get()?.try_lock().ok()?.take())
+    }
+}
+
+impl<C: SqlxConnection> ConnectionCell<C> {
+    /// Closes the connection if one of the library's statements has failed. On PostgreSQL, a handler may have deallocated its
+    /// prepared statements. The transaction must then be dropped.
+    pub(in crate::stores) fn discard_on_error<T>(
+        &mut self,
+        result: Result<T, sqlx::Error>,
+    ) -> Result<T, sqlx::Error> {
+        result.inspect_err(|error| self.take().expect(IN_USE).discard(error))
+    }
+
+    /// Rolls back in the background, unless the connection has been taken.
+    pub(in crate::stores) fn spawn_rollback(&mut self, script: impl FnOnce(&PooledConnection<C>) -> String) {
+        // Without a runtime, the connection is closed and the server rolls back.
+        if let Some(connection) = self.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let script = script(&connection);
+            runtime.spawn(connection.roll_back(script));
+        }
     }
 }

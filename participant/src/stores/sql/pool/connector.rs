@@ -78,7 +78,7 @@ pub(in crate::stores) struct DatabaseConnector<C: Connection> {
     guarded_pool: OnceLock<Pool<C::Database>>,
     /// `None` if the application has given the pool. Its current options then apply.
     source: Option<UrlSource<C>>,
-    pub(super) after_connect: AfterConnect<C>,
+    pub(in crate::stores) after_connect: AfterConnect<C>,
     has_logged_in: AtomicBool,
     user: Mutex<CurrentUser>,
     /// The failure that was logged last, until a login succeeds.
@@ -139,18 +139,19 @@ impl<C: SqlxConnection> DatabaseConnector<C> {
         }
     }
 
-    /// Reads a URL or `@FILE`, and creates a pool for it. Does not connect.
+    /// Reads a URL or `@FILE`, creates a pool for it, and starts to [follow](Self::maintain) it. Does not connect.
     pub(in crate::stores) fn from_url(
         driver: LoginProtocol<C>,
         setting: &str,
         after_connect: &AfterConnect<C>,
+        is_pool_used: bool,
     ) -> Result<Arc<Self>, ResourceError> {
         let mut url = DatabaseUrl::read(&driver, setting).map_err(|error| match error {
             UrlError::Malformed(text) if secrets::is_file(setting) => ResourceError::Unavailable(text.into()),
             error => ResourceError::Invalid(error.to_string()),
         })?;
         let Host { address, options } = url.hosts.remove(0);
-        Ok(Arc::new_cyclic(|connector| {
+        let connector = Arc::new_cyclic(|connector| {
             let pool = Self::pool_options(driver, connector, after_connect).connect_lazy_with(options);
             let options = pool.connect_options();
             Self {
@@ -162,7 +163,9 @@ impl<C: SqlxConnection> DatabaseConnector<C> {
                 }),
                 ..Self::new(driver, &pool, after_connect)
             }
-        }))
+        });
+        tokio::spawn(Self::maintain(Arc::downgrade(&connector), is_pool_used));
+        Ok(connector)
     }
 
     /// Returns the pool for the application. Confined work gets no connection from it (T30).
@@ -372,7 +375,7 @@ impl<C: SqlxConnection> DatabaseConnector<C> {
     }
 
     /// Follows the URL until the database is dropped, also while the library needs no new connection.
-    pub(in crate::stores) async fn maintain(connector: Weak<Self>, is_pool_used: bool) {
+    async fn maintain(connector: Weak<Self>, is_pool_used: bool) {
         let mut discovered_at = Instant::now();
         loop {
             sleep(CREDENTIALS_INTERVAL).await;

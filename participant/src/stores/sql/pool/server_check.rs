@@ -8,7 +8,6 @@ use futures::future::BoxFuture;
 use synod_participant_core::loss::ServerId;
 
 use crate::resource::{ResourceError, ResourceIdentity, RiskMonitor};
-use crate::stores::sql::dialect::Dialect;
 use crate::stores::sql::tables::SystemTables;
 
 /// What a server that passes the checks accepts.
@@ -90,7 +89,6 @@ pub(in crate::stores) type CheckSettings<C> = Box<
 
 pub(in crate::stores) struct ServerCheck<C> {
     pub(in crate::stores) settings: CheckSettings<C>,
-    pub(in crate::stores) dialect: &'static Dialect,
     pub(in crate::stores) tables: SystemTables,
     /// Without a cluster id, any cluster id passes.
     pub(in crate::stores) identity: Mutex<ResourceIdentity>,
@@ -124,14 +122,15 @@ impl<C> ServerCheck<C> {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
+        let dialect = self.tables.dialect();
         let cluster_id = expected.cluster_id.map_or([0; 16], |id| id.0);
         // The server's id, which is negated if the cluster id differs. It is 0 if the resource id does.
         let server = format!(
             "coalesce((SELECT CASE WHEN cluster_id = ? THEN 1 ELSE -1 END * {} FROM synod_resource WHERE id = ?), 0)",
-            self.dialect.server_run
+            dialect.server_run
         );
         let ids = [cluster_id[..].into(), expected.resource.0[..].into()];
-        let server = self.tables.sql(&self.dialect.fill(&server, &ids));
+        let server = self.tables.sql(&dialect.fill(&server, &ids));
         let is_attached = self.is_attached.load(Ordering::Relaxed);
         let (access, server) = (self.settings)(connection, is_attached, &server).await?;
         let (what, expected) = match (server.cast_signed(), expected.cluster_id) {
