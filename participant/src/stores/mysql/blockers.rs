@@ -84,12 +84,8 @@ impl MySqlInner {
                     "a transaction that holds only shared locks".to_owned(),
                 ));
             }
-            let prepared = database
-                .list()
-                .await
-                .ok()?
-                .into_iter()
-                .map(|one| one.context.branch);
+            let listed = database.list().await.ok()?;
+            let prepared = listed.into_iter().map(|one| one.context.branch);
             if holder == DETACHED_BRANCH {
                 let gtids = BTreeSet::from_iter(prepared.map(|one| one.gtid));
                 // Naming the branch's own transaction makes a lock timeout final, so that must be more than likely.
@@ -114,18 +110,10 @@ impl MySqlInner {
                     false => Blocker::Transaction(blocker.gtid),
                 });
             }
+            let store = &database.sql_store;
             let is_ours = format!("SELECT IS_USED_LOCK('synod.open.{holder}') IS NOT NULL");
-            let is_ours = database
-                .sql_store
-                .run_check(is_ours)
-                .await
-                .ok()?
-                .integers()
-                .next()?
-                == 1;
-            let asking = database
-                .sql_store
-                .check(|connection| client_of(connection, holder));
+            let is_ours = store.run_check(is_ours).await.ok()?.integers().next()? == 1;
+            let asking = store.check(|connection| client_of(connection, holder));
             let (user, program) = asking.await.ok()?;
             Some(Blocker::Other(match is_ours {
                 true => format!(

@@ -333,10 +333,7 @@ impl ResourceManager for MySqlDatabase {
     async fn begin(&self, context: &BranchContext) -> Result<MySqlTransaction, ResourceError> {
         let begin = |left_ms| self.begin_xa(context, left_ms);
         let tx = self.inner.sql_store.begin_branch(context, begin).await?;
-        self.inner
-            .branches
-            .lock()
-            .insert(context.branch, BranchPhase::Working);
+        self.inner.branches.set(context.branch, BranchPhase::Working);
         Ok(tx)
     }
 

@@ -1,23 +1,20 @@
 //! Publishing on MySQL and MariaDB.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sqlx::MySqlConnection;
 use synod_proto::ids::MessageId;
 
 use super::dialect::DIALECT;
-use super::message_sql::MySqlMessageSql;
 use super::messages::grants;
 use super::{MySqlDatabase, row_locks};
 use crate::error::sql::{read_cause, server_code};
 use crate::outbox::store::sealed::Sealed;
-use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of};
+use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name};
 use crate::outbox::{Message, PublishError};
 use crate::resource::ResourceError;
-use crate::stores::sql::{
-    MESSAGE_COLUMNS, SqlOutboxTables, SqlValue, Statement, is_on_side, published_values, statement,
-};
+use crate::stores::sql::{Routes, SqlOutboxTables, Statement, is_on_side, statement};
 
 /// Under autocommit, the key's lock and each consumer's row would commit separately.
 const NO_TRANSACTION: &str = "publishing needs a transaction on MySQL and MariaDB; begin one first";
@@ -38,16 +35,16 @@ impl OutboxStore for MySqlDatabase {
         let lock = (!message.key.is_empty())
             .then(|| row_locks::lock_key_sql(&lock_name(&message.topic, &message.key)));
         let routes = self.lock_and_route(tx, lock, [&*message.topic].into()).await?;
-        let consumers = &routes[&message.topic];
+        let store = &*self.inner.sql_store;
         let mut statements = Vec::new();
         let mut body = Statement::from(&message.body[..]);
-        if consumers.len() > 1 {
+        if routes.consumers(&message.topic)?.len() > 1 {
             // A copy for each consumer could exceed `max_allowed_packet`.
             statements.push(statement!("SET @synod.body = ?", body));
             body = statement!("@synod.body");
         }
-        statements.push(insert_sql(self.rows(consumers, id, &message, body)));
-        let inserted = self.inner.sql_store.tables.run_each(tx, statements).await;
+        statements.push(routes.insert_sql(store, &[(id, message)], |_| body.clone())?);
+        let inserted = store.tables.run_each(tx, statements).await;
         inserted.map_err(ResourceError::from)?;
         Ok(())
     }
@@ -58,29 +55,25 @@ impl OutboxStore for MySqlDatabase {
         tx: &mut MySqlConnection,
         messages: Vec<(MessageId, Message)>,
     ) -> Result<(), PublishError> {
-        let keyed = messages.iter().filter(|(_, message)| !message.key.is_empty());
-        let names = BTreeSet::from_iter(keyed.map(|(_, message)| lock_name(&message.topic, &message.key)));
-        let lock = (!names.is_empty()).then(|| with_literals(&row_locks::lock_keys_sql(&names)));
+        let lock = row_locks::lock_keys_sql(&messages).as_ref().map(with_literals);
         let topics = messages.iter().map(|(_, message)| &*message.topic);
         let routes = self.lock_and_route(tx, lock, topics.collect()).await?;
-        let rows = messages.iter().flat_map(|(id, message)| {
-            self.rows(&routes[&message.topic], *id, message, message.body[..].into())
-        });
-        let insert = with_literals(&insert_sql(rows.collect()));
-        let inserted = self.inner.sql_store.tables.run_each(tx, vec![insert]).await;
+        let store = &*self.inner.sql_store;
+        let insert = routes.insert_sql(store, &messages, |message| message.body[..].into())?;
+        let inserted = store.tables.run_each(tx, vec![with_literals(&insert)]).await;
         inserted.map_err(ResourceError::from)?;
         Ok(())
     }
 }
 
 impl MySqlDatabase {
-    /// Runs the statement that locks the keys, and returns the consumers of each topic.
+    /// Runs the statement that locks the keys, and returns the consumers of each topic. Fails if one has none.
     async fn lock_and_route(
         &self,
         tx: &mut MySqlConnection,
         lock: Option<Statement>,
         topics: BTreeSet<&str>,
-    ) -> Result<BTreeMap<String, Vec<SqlValue>>, PublishError> {
+    ) -> Result<Routes, PublishError> {
         let require_transaction = self.inner.flavor.require_transaction_sql();
         let names = topics.iter().map(|topic| Statement::from(topic.as_bytes()));
         // Not `INSERT … SELECT`, which would lock the subscriptions and the table's auto-increment counter. The
@@ -97,23 +90,13 @@ impl MySqlDatabase {
             ));
             lock.into_iter().chain([select]).collect()
         };
-        let found = self
-            .inner
-            .sql_store
-            .tables
-            .run_in_work(tx, grants, statements)
-            .await;
-        let found = found.map_err(|error| self.publish_error(error))?;
-        let mut routes = BTreeMap::<_, Vec<_>>::new();
-        for [topic, consumer, _nonce] in found.into_arrays() {
-            routes.entry(topic.into_text()).or_default().push(consumer);
+        let tables = &self.inner.sql_store.tables;
+        let found = tables.run_in_work(tx, grants, statements).await;
+        let routes = Routes::decode(&found.map_err(|error| self.publish_error(error))?);
+        for topic in topics {
+            routes.consumers(topic)?;
         }
-        match topics.into_iter().find(|topic| !routes.contains_key(*topic)) {
-            Some(topic) => Err(PublishError::NoRoute {
-                topic: topic.to_owned(),
-            }),
-            None => Ok(routes),
-        }
+        Ok(routes)
     }
 
     pub(super) fn publish_error(&self, error: ResourceError) -> PublishError {
@@ -124,28 +107,6 @@ impl MySqlDatabase {
             false => error.into(),
         }
     }
-
-    /// Returns a message's row for each consumer.
-    fn rows(
-        &self,
-        consumers: &[SqlValue],
-        id: MessageId,
-        message: &Message,
-        body: Statement,
-    ) -> Vec<Statement> {
-        let source = source_of(self.inner.sql_store.identity().resource);
-        let values = published_values(&MySqlMessageSql, &source, &id.to_string(), message, body);
-        let row = |consumer: &SqlValue| statement!("(?, ?)", consumer.clone(), values.clone());
-        consumers.iter().map(row).collect()
-    }
-}
-
-/// One statement inserts all rows, because the caller may commit after an error or a cancellation.
-fn insert_sql(rows: Vec<Statement>) -> Statement {
-    statement!(
-        format!("INSERT INTO synod_outbox ({MESSAGE_COLUMNS}, deliver_at) VALUES ?"),
-        Statement::join(", ", rows)
-    )
 }
 
 fn with_literals(statement: &Statement) -> Statement {

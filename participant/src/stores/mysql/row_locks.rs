@@ -6,7 +6,11 @@
 
 use std::collections::BTreeSet;
 
+use synod_proto::ids::MessageId;
+
 use super::dialect::DIALECT;
+use crate::outbox::Message;
+use crate::outbox::store::lock_name;
 use crate::resource::ResourceError;
 use crate::stores::sql::{
     SqlConnection, SqlValue, Statement, SystemDatabase, SystemTables, statement, timeout_error, with_timeout,
@@ -54,7 +58,7 @@ async fn has_key_slots(
     Ok(connection.run_script(count).await?.value() == Some(&(KEY_SLOTS + 1).into()))
 }
 
-/// Returns the statement that locks a message's key, given its [`lock_name`](crate::outbox::store::lock_name).
+/// Returns the statement that locks a message's key, given its [`lock_name`].
 ///
 /// It changes the row, because a prepared branch loses its other locks when the server restarts. An `UPDATE` would lock
 /// nothing if the row had been deleted. MariaDB's snapshot isolation would roll the transaction back if another publisher
@@ -66,14 +70,14 @@ pub(super) fn lock_key_sql(name: &[u8]) -> Statement {
     ))
 }
 
-/// Like [`lock_key_sql`] for one or more keys, in an order that all callers share.
-pub(super) fn lock_keys_sql(names: &BTreeSet<Vec<u8>>) -> Statement {
+/// Like [`lock_key_sql`] for the keys of these messages, in an order that all callers share. Returns `None` if none has a key.
+pub(super) fn lock_keys_sql(messages: &[(MessageId, Message)]) -> Option<Statement> {
+    let keyed = messages.iter().filter(|(_, message)| !message.key.is_empty());
+    let names = BTreeSet::from_iter(keyed.map(|(_, message)| lock_name(&message.topic, &message.key)));
     let slot = |name: &Vec<u8>| statement!(format!("SELECT CRC32(?) % {KEY_SLOTS} AS wanted"), &name[..]);
     let slots = Statement::join(" UNION ALL ", names.iter().map(slot));
-    lock_slots_sql(statement!(
-        "SELECT wanted, 1 FROM (?) AS slots ORDER BY wanted",
-        slots
-    ))
+    let rows = statement!("SELECT wanted, 1 FROM (?) AS slots ORDER BY wanted", slots);
+    (!names.is_empty()).then(|| lock_slots_sql(rows))
 }
 
 fn lock_slots_sql(rows: Statement) -> Statement {

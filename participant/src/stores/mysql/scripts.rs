@@ -1,7 +1,6 @@
 //! The [scripts](crate::stores::sql::scripts) on MySQL and MariaDB. Each string is one statement, because drivers
 //! reject several by default. They change the session, so the application closes its connection if one fails.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use synod_proto::ids::{BranchId, MessageId};
@@ -18,7 +17,6 @@ use super::transaction_sql::{
 use super::{Isolation, MySqlDatabase, error_number, row_locks, termination, xid};
 use crate::inbox::Delivery;
 use crate::inbox::store::digest;
-use crate::outbox::store::lock_name;
 use crate::outbox::{Message, PublishError};
 use crate::resource::{BranchContext, ResourceError};
 use crate::risk::Usage;
@@ -27,7 +25,7 @@ use crate::stores::sql::scripts::{
 };
 use crate::stores::sql::{
     BranchName, ConnectionOwner, DEDUP_TIME_COLUMNS, Enlistment, Fingerprint, SqlValue, Statement,
-    dedup_times_sql, horizon_sql, in_lock_order, statement, time_value,
+    dedup_times_sql, horizon_sql, in_lock_order, shared_methods, statement, time_value,
 };
 
 /// An expression that fails with error 1242. The agent then finds the reason in the handler's rows.
@@ -172,6 +170,8 @@ impl MySqlDatabase {
 
 #[tonic::async_trait]
 impl ScriptStore for MySqlDatabase {
+    shared_methods!(ScriptStore);
+
     fn engine(&self) -> &'static str {
         "mysql"
     }
@@ -189,37 +189,16 @@ impl ScriptStore for MySqlDatabase {
         Ok(())
     }
 
-    #[cfg(feature = "agent")]
-    fn health_check(&self) -> Box<dyn crate::stores::sql::scripts::HealthCheck> {
-        self.inner.sql_store.health_check()
-    }
-
     /// The default database does not matter, because the scripts name the agent's.
     async fn fingerprint(&self) -> Result<Fingerprint, ResourceError> {
-        self.inner
-            .sql_store
-            .read_fingerprint(format!("SELECT {LOGIN_FINGERPRINT}, {}", server_fingerprint()))
-            .await
-    }
-
-    fn branch_scripts(
-        &self,
-        enlistment: Enlistment,
-        context: &BranchContext,
-    ) -> Result<Scripts, ResourceError> {
-        self.inner.sql_store.admit(context)?;
-        let name = self.branch_name(enlistment, context);
-        Ok(self
-            .inner
-            .transaction_sql
-            .branch_scripts(enlistment, context.branch, &name))
+        let select = format!("SELECT {LOGIN_FINGERPRINT}, {}", server_fingerprint());
+        self.inner.sql_store.read_fingerprint(select).await
     }
 
     fn read_only_scripts(&self, enlistment: Enlistment, context: &BranchContext) -> Scripts {
         let name = self.branch_name(enlistment, context);
-        self.inner
-            .transaction_sql
-            .read_only_scripts(enlistment, context.branch, &name)
+        let sql = &self.inner.transaction_sql;
+        sql.read_only_scripts(enlistment, context.branch, &name)
     }
 
     fn join(&self, mut scripts: Scripts) -> JoinedScripts {
@@ -235,25 +214,15 @@ impl ScriptStore for MySqlDatabase {
         }
     }
 
-    fn isolation_level(&self) -> Isolation {
-        self.isolation
-    }
-
-    fn acquire_timeout(&self) -> Duration {
-        self.inner.sql_store.connections.acquire_timeout
-    }
-
     fn is_stale_connection(&self, message: &str) -> bool {
         message.contains(READ_ONLY_SERVER) || message.contains(OTHER_SERVER)
     }
 
     async fn publish_script(&self, messages: &[(MessageId, Message)]) -> Result<String, PublishError> {
         let store = &self.inner.sql_store;
-        let keyed = messages.iter().filter(|(_, message)| !message.key.is_empty());
-        let names = BTreeSet::from_iter(keyed.map(|(_, message)| lock_name(&message.topic, &message.key)));
         let require_transaction = self.inner.flavor.require_transaction_sql();
         let mut statements = vec![statement!(require_transaction)];
-        statements.extend((!names.is_empty()).then(|| row_locks::lock_keys_sql(&names)));
+        statements.extend(row_locks::lock_keys_sql(messages));
         statements.push(store.insert_for_consumers(messages).await?);
         let script = DIALECT.literal_sql(&Statement::join("; ", statements));
         Ok(store.tables.sql(&script))
@@ -276,10 +245,6 @@ impl ScriptStore for MySqlDatabase {
             name: self.branch_name(enlistment, context),
             pinned: None,
         });
-    }
-
-    fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {
-        self.inner.transaction_sql.handler_scripts(enlistment, record)
     }
 
     /// With a binary log, MariaDB prepares a one-phase commit internally, and leaves it prepared after a crash, even if it

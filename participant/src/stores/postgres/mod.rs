@@ -286,12 +286,8 @@ impl ResourceManager for PostgresDatabase {
 
     async fn begin(&self, context: &BranchContext) -> Result<PostgresTransaction, ResourceError> {
         let begin = |_| self.begin_protected(|| sql::remaining_ms(context), Some(context));
-        let mut tx = self.inner.sql_store.begin_branch(context, begin).await?;
-        self.inner
-            .branches
-            .lock()
-            .insert(context.branch, BranchPhase::Working);
-        tx.context = Some(context.clone());
+        let tx = self.inner.sql_store.begin_branch(context, begin).await?;
+        self.inner.branches.set(context.branch, BranchPhase::Working);
         Ok(tx)
     }
 
@@ -327,7 +323,7 @@ impl ResourceManager for PostgresDatabase {
         continuation: Continuation,
     ) -> Result<(), ResourceError> {
         self.isolation.check_continuation(begun_with.isolation)?;
-        let context = tx.context.clone().expect("the transaction is a branch");
+        let context = tx.context().cloned().expect("the transaction is a branch");
         let cleanup =
             (continuation == Continuation::OtherCall).then_some(transaction_sql::RESTORE_CONSTRAINTS);
         sql::before_deadline(&context, tx.begin_next_work(cleanup)).await

@@ -54,10 +54,7 @@ impl PostgresDatabase {
                 .standbys
                 .confirm_after(&mut connection, began_at.elapsed())
                 .await;
-            inner
-                .branches
-                .lock()
-                .insert(branch, BranchPhase::Prepared(gid(&name)));
+            inner.branches.set(branch, BranchPhase::Prepared(gid(&name)));
             // A rollback would wait for the standbys too. `in_doubt` lists the branch, and it is aborted later.
             confirmed?;
             connection.has_marker_statement = true;
@@ -86,13 +83,8 @@ impl PostgresDatabase {
 impl PostgresInner {
     /// Rolls back a branch that the connection with this id may have prepared, or may be about to.
     async fn abort_unverified(&self, id: u64, branch: BranchId) -> Result<(), ResourceError> {
-        while !self
-            .sql_store
-            .run_check(termination::kill_sql(id))
-            .await?
-            .rows
-            .is_empty()
-        {
+        let kill = termination::kill_sql(id);
+        while !self.sql_store.run_check(kill.clone()).await?.rows.is_empty() {
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
         self.abort(branch).await.map(drop)

@@ -22,8 +22,8 @@ use crate::stores::sql::scripts::{
 };
 use crate::stores::sql::{
     BranchName, BranchPhase, ConnectionOwner, Enlistment, Fingerprint, Replication as _, ReplicationError,
-    SqlConnection as _, SqlValue, Statement, in_lock_order, statement, termination_delay_ms, time_value,
-    with_timeout,
+    SqlConnection as _, SqlValue, Statement, in_lock_order, shared_methods, statement, termination_delay_ms,
+    time_value, with_timeout,
 };
 
 /// Returns the query for the expressions that `synod_end_work` and the `begin` script evaluate.
@@ -179,46 +179,28 @@ impl TransactionSql {
 }
 
 impl PostgresDatabase {
-    fn branch_name(&self, context: &BranchContext) -> BranchName {
+    fn branch_name(&self, _: Enlistment, context: &BranchContext) -> BranchName {
         BranchName::new(self.inner.sql_store.identity().resource, context)
     }
 }
 
 #[tonic::async_trait]
 impl ScriptStore for PostgresDatabase {
+    shared_methods!(ScriptStore);
+
     fn engine(&self) -> &'static str {
         "postgres"
     }
 
-    #[cfg(feature = "agent")]
-    fn health_check(&self) -> Box<dyn crate::stores::sql::scripts::HealthCheck> {
-        self.inner.sql_store.health_check()
-    }
-
     async fn fingerprint(&self) -> Result<Fingerprint, ResourceError> {
-        self.inner
-            .sql_store
-            .read_fingerprint(fingerprint_sql(self.inner.sql_store.options.role.is_some()))
-            .await
-    }
-
-    fn branch_scripts(
-        &self,
-        enlistment: Enlistment,
-        context: &BranchContext,
-    ) -> Result<Scripts, ResourceError> {
-        self.inner.sql_store.admit(context)?;
-        let name = self.branch_name(context);
-        Ok(self
-            .inner
-            .transaction_sql
-            .branch_scripts(enlistment, context.branch, &name))
+        let store = &self.inner.sql_store;
+        let select = fingerprint_sql(store.options.role.is_some());
+        store.read_fingerprint(select).await
     }
 
     fn read_only_scripts(&self, enlistment: Enlistment, context: &BranchContext) -> Scripts {
-        self.inner
-            .transaction_sql
-            .read_only_scripts(enlistment, context.branch)
+        let sql = &self.inner.transaction_sql;
+        sql.read_only_scripts(enlistment, context.branch)
     }
 
     /// Drivers do not show whether the work has ended its transaction. So the session is read-only between the two scripts, and
@@ -236,14 +218,6 @@ impl ScriptStore for PostgresDatabase {
             rollback: format!("ROLLBACK; {reset}"),
             needs_receipt: false,
         }
-    }
-
-    fn isolation_level(&self) -> Isolation {
-        self.isolation
-    }
-
-    fn acquire_timeout(&self) -> Duration {
-        self.inner.sql_store.connections.acquire_timeout
     }
 
     fn is_stale_connection(&self, message: &str) -> bool {
@@ -302,13 +276,9 @@ impl ScriptStore for PostgresDatabase {
         Ok(listed.into_iter().map(|listed| listed.context.branch).collect())
     }
 
-    fn remember_prepared(&self, _: Enlistment, context: &BranchContext) {
-        let prepared = BranchPhase::Prepared(gid(&self.branch_name(context)));
-        self.inner.branches.lock().insert(context.branch, prepared);
-    }
-
-    fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {
-        self.inner.transaction_sql.handler_scripts(enlistment, record)
+    fn remember_prepared(&self, enlistment: Enlistment, context: &BranchContext) {
+        let prepared = BranchPhase::Prepared(gid(&self.branch_name(enlistment, context)));
+        self.inner.branches.set(context.branch, prepared);
     }
 
     async fn find_applied(

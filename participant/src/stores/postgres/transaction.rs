@@ -20,7 +20,7 @@ pub(super) const BASE_DEPTH: usize = 3;
 pub struct PostgresTransaction {
     pub(in crate::stores) connection: ConnectionCell<PgConnection>,
     pub(super) store: Arc<PostgresInner>,
-    pub(super) context: Option<BranchContext>,
+    context: Option<BranchContext>,
     /// The time that the transaction was given when it began.
     left_ms: u64,
     /// Whether the current work began with a savepoint. Work that has its transaction to itself needs none.
@@ -49,18 +49,15 @@ impl PostgresDatabase {
         };
         let gtid = branch.map(|context| context.branch.gtid);
         let text = |_| inner.transaction_sql.begin(owner, left_ms(), gtid) + access;
-        let (connection, is_read_only) = inner
-            .sql_store
-            .connections
-            .begin(self.quota, branch, text)
-            .await?;
+        let connections = &inner.sql_store.connections;
+        let (connection, is_read_only) = connections.begin(self.quota, branch, text).await?;
         if is_read_only.value().map(SqlValue::text) == Some("on") {
             return Err(ResourceError::Unavailable("the server is read-only".into()));
         }
         Ok(PostgresTransaction {
             connection: ConnectionCell::new(connection),
             store: inner.clone(),
-            context: None,
+            context: branch.cloned(),
             left_ms: left_ms(),
             has_savepoint: false,
             isolation: self.isolation,

@@ -52,9 +52,11 @@ pub(super) use messages::inbox::{
     DEDUP_TIME_COLUMNS, dedup_times_sql, horizon_sql, in_lock_order, prune, transaction_of,
 };
 pub(super) use messages::outbox::SqlOutboxTables;
+pub(super) use messages::outbox_rows::{MESSAGE_COLUMNS, in_queue, is_on_side};
 #[cfg(feature = "postgres")]
-pub(super) use messages::outbox_rows::encode_headers;
-pub(super) use messages::outbox_rows::{MESSAGE_COLUMNS, in_queue, is_on_side, published_values};
+pub(super) use messages::outbox_rows::{encode_headers, published_values};
+#[cfg(feature = "mysql")]
+pub(super) use messages::routes::Routes;
 pub(super) use messages::steps::{insert_intent, list_intents, take_intent};
 #[cfg(feature = "agent")]
 pub(crate) use options::AgentLimits;

@@ -283,6 +283,38 @@ macro_rules! shared_methods {
         }
     };
 
+    (ScriptStore) => {
+        #[cfg(feature = "agent")]
+        fn health_check(&self) -> Box<dyn $crate::stores::sql::scripts::HealthCheck> {
+            self.inner.sql_store.health_check()
+        }
+
+        fn branch_scripts(
+            &self,
+            enlistment: Enlistment,
+            context: &BranchContext,
+        ) -> Result<Scripts, ResourceError> {
+            self.inner.sql_store.admit(context)?;
+            let name = self.branch_name(enlistment, context);
+            let sql = &self.inner.transaction_sql;
+            Ok(sql.branch_scripts(enlistment, context.branch, &name))
+        }
+
+        fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {
+            self.inner
+                .transaction_sql
+                .handler_scripts(enlistment, record)
+        }
+
+        fn isolation_level(&self) -> Isolation {
+            self.isolation
+        }
+
+        fn acquire_timeout(&self) -> Duration {
+            self.inner.sql_store.connections.acquire_timeout
+        }
+    };
+
     // This one expands to whole `impl` blocks.
     (Transaction, $transaction:ident, $connection:ty) => {
         impl $transaction {

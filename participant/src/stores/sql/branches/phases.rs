@@ -30,6 +30,10 @@ impl BranchPhases {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(in crate::stores) fn set(&self, branch: BranchId, phase: BranchPhase) {
+        self.lock().insert(branch, phase);
+    }
+
     /// Forgets a branch whose transaction is dropped, unless its prepare has begun.
     pub(in crate::stores) fn remove_working(&self, branch: &BranchId) {
         let mut phases = self.lock();

@@ -4,7 +4,7 @@
 //! Each check is a statement that fails. The agent does not take the application's word that a script has run: it requires
 //! a receipt, or looks for the prepared branch or the committed row itself.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use synod_participant_core::step::StepId;
@@ -13,18 +13,19 @@ use synod_proto::ids::{BranchId, MessageId, UnixMillis};
 
 use super::barrier::state_name;
 use crate::inbox::Delivery;
-use crate::outbox::store::{Side, source_of};
+use crate::outbox::store::Side;
 use crate::outbox::{Message, PublishError};
 use crate::resource::{BranchContext, ResourceError};
 use crate::steps::barrier_store::BarrierRow;
-use crate::stores::sql::connection::{SqlValue, SqlxConnection};
+use crate::stores::sql::connection::SqlxConnection;
 use crate::stores::sql::database::{SqlStore, SystemDatabase as _};
 use crate::stores::sql::dialect::Dialect;
 #[cfg(feature = "agent")]
 pub(crate) use crate::stores::sql::health::HealthCheck;
 use crate::stores::sql::isolation::Isolation;
 use crate::stores::sql::messages::inbox::horizon_sql;
-use crate::stores::sql::messages::outbox_rows::{MESSAGE_COLUMNS, is_on_side, published_values};
+use crate::stores::sql::messages::outbox_rows::is_on_side;
+use crate::stores::sql::messages::routes::Routes;
 use crate::stores::sql::pool::work::{Enlistment, Fingerprint};
 use crate::stores::sql::statement::{Statement, statement};
 
@@ -273,27 +274,9 @@ impl<C: SqlxConnection> SqlStore<C> {
             Statement::join(", ", topics),
             is_on_side(Side::Outbox)
         );
-        let found = self
-            .run_check(self.tables.sql(&dialect.literal_sql(&select)))
-            .await;
-        let mut routes = BTreeMap::<_, Vec<SqlValue>>::new();
-        for [topic, consumer] in found.map_err(ResourceError::from)?.into_arrays() {
-            routes.entry(topic.into_text()).or_default().push(consumer);
-        }
-        let (source, mut rows) = (source_of(self.identity().resource), Vec::new());
-        for (id, message) in messages {
-            let topic = &message.topic;
-            let no_route = || PublishError::NoRoute { topic: topic.clone() };
-            let body = message.body[..].into();
-            let values = published_values(dialect.messages, &source, &id.to_string(), message, body);
-            for consumer in routes.get(topic).ok_or_else(no_route)? {
-                rows.push(statement!("(?, ?)", consumer.clone(), values.clone()));
-            }
-        }
-        Ok(statement!(
-            format!("INSERT INTO synod_outbox ({MESSAGE_COLUMNS}, deliver_at) VALUES ?"),
-            Statement::join(", ", rows)
-        ))
+        let select = self.tables.sql(&dialect.literal_sql(&select));
+        let found = self.run_check(select).await.map_err(ResourceError::from)?;
+        Routes::decode(&found).insert_sql(self, messages, |message| message.body[..].into())
     }
 
     /// Fails if the pool's last check found the server read-only, so that the application is given no work for it.
