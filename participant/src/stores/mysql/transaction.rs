@@ -1,7 +1,6 @@
 //! The transaction handle passed to user code, and the checks around that code (T23).
 
 use std::collections::VecDeque;
-
 use std::sync::Arc;
 
 use sqlx::MySqlConnection;

@@ -52,10 +52,8 @@ impl PostgresInner {
                     );
                     connection.run_script(set_role).await?;
                     let finished = connection.run_script(text).await;
-                    let restore = format!(
-                        "RESET ROLE; {}",
-                        role::set_sql(self.sql_store.options.role.as_deref())
-                    );
+                    let shared_role = self.sql_store.options.role.as_deref();
+                    let restore = format!("RESET ROLE; {}", role::set_sql(shared_role));
                     connection.run_script(restore).await.and(finished)
                 }
                 finished => finished,

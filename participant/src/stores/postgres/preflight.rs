@@ -71,16 +71,12 @@ pub(super) async fn open(
 
 /// Checks that the server, the role and the application's objects are suitable for two-phase commit.
 pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), ResourceError> {
+    let options = &inner.sql_store.options;
     let mut connection = inner.sql_store.connections.acquire_reserved().await?;
     with_timeout(async {
-        check_server(
-            &mut connection,
-            Some(inner.sql_store.options.max_connections),
-            "0",
-        )
-        .await?;
+        check_server(&mut connection, Some(options.max_connections), "0").await?;
         check_role(&mut connection, &inner.sql_store.identity()).await?;
-        match inner.sql_store.options.mode {
+        match options.mode {
             OpenMode::Service => warn_about_objects(&mut connection).await,
             OpenMode::Administration | OpenMode::Recovery => Ok(()),
         }
@@ -88,7 +84,7 @@ pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), Resourc
     .await?;
     connection.recycle();
     inner.check_lock_views().await?;
-    if inner.sql_store.options.mode == OpenMode::Service {
+    if options.mode == OpenMode::Service {
         let usage = |is_bound| Usage::Transactions { is_bound };
         let admitting = || inner.sql_store.admit_usage(usage, risks::inspect);
         inner.risk_watch.get_or_try_init(admitting).await?;

@@ -38,12 +38,14 @@ fn login_grants(schema: &str, login: &str) -> String {
 
 /// The routines run with their caller's privileges. These grants let a role neither read nor delete a message.
 fn commented_publisher_grants(schema: &str) -> String {
-    format!(
-        "\n-- For another role that publishes, directly or by firing a trigger:\n\
-         -- GRANT USAGE ON SCHEMA {schema} TO publisher;\n\
-         -- GRANT EXECUTE ON ALL ROUTINES IN SCHEMA {schema} TO publisher;\n\
-         -- GRANT SELECT ON {schema}.synod_resource, {schema}.synod_outbox_subscription TO publisher;\n\
-         -- GRANT INSERT ON {schema}.synod_outbox TO publisher;\n\
-         -- GRANT USAGE ON SEQUENCE {schema}.synod_outbox_sequence_seq TO publisher;\n"
-    )
+    let text = format!(
+        "For another role that publishes, directly or by firing a trigger:\n\
+         GRANT USAGE ON SCHEMA {schema} TO publisher;\n\
+         GRANT EXECUTE ON ALL ROUTINES IN SCHEMA {schema} TO publisher;\n\
+         GRANT SELECT ON {schema}.synod_resource, {schema}.synod_outbox_subscription TO publisher;\n\
+         GRANT INSERT ON {schema}.synod_outbox TO publisher;\n\
+         GRANT USAGE ON SEQUENCE {schema}.synod_outbox_sequence_seq TO publisher;"
+    );
+    // A quoted name can contain a line break.
+    String::from_iter(text.lines().map(|line| format!("\n-- {line}"))) + "\n"
 }

@@ -101,4 +101,6 @@ pub(super) use statement::unindexed;
 pub(super) use statement::{MessageSql, Statement, duration_value, gtid_hex, statement, time_value};
 pub(super) use tables::OpenMode;
 pub(crate) use tables::SystemTables;
-pub(super) use time::{before_deadline, now, remaining_ms};
+#[cfg(feature = "mysql")]
+pub(super) use time::now;
+pub(super) use time::{before_deadline, remaining_ms};

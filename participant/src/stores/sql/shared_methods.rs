@@ -6,7 +6,8 @@
 
 /// Expands to the common part of the named `impl` block. Names are resolved where it is used, so that file imports them.
 ///
-/// A database has the fields `inner`, `isolation`, `quota` and `is_read_only`, and `inner` has the field `sql_store`.
+/// It reaches what differs through names that both databases define: `end_branch`, `inner.commit`, `inner.abort`,
+/// `preflight::check_two_phase` and so on.
 macro_rules! shared_methods {
     (Options, $database:ty, $pool:ty) => {
         /// Sets the database's [display name](crate::resource::ResourceManager::name). Defaults to its name on the server.
@@ -301,9 +302,8 @@ macro_rules! shared_methods {
         }
 
         fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {
-            self.inner
-                .transaction_sql
-                .handler_scripts(enlistment, record)
+            let sql = &self.inner.transaction_sql;
+            sql.handler_scripts(enlistment, record)
         }
 
         fn isolation_level(&self) -> Isolation {

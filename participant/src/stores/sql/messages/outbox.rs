@@ -171,10 +171,11 @@ impl OutboxTables for SqlOutboxTables {
     async fn subscribe(&self, queues: &[Queue]) -> Result<(), ResourceError> {
         let known = self.subscriptions().await?;
         for queue in queues.iter().filter(|queue| !known.contains(queue)) {
-            let Statement { sql, values } = self.insert_subscription(queue);
-            self.database
-                .change(&[self.database.dialect().fill(&sql, &values)])
-                .await?;
+            let insert = self
+                .database
+                .dialect()
+                .literal_sql(&self.insert_subscription(queue));
+            self.database.change(&[insert]).await?;
         }
         Ok(())
     }
