@@ -5,8 +5,6 @@ mod check;
 mod release;
 mod report;
 
-pub(crate) use release::check_abort;
-
 use super::client::{self, ClientArgs, OperatorArgs};
 use super::exit::{CliError, ExitKind};
 use super::output::show;

@@ -1,13 +1,12 @@
 //! `synod restore release`: settles what waits, and ends the restore.
 
 use super::check::render_losses;
-use super::report::{ReleaseAction, RestoreReport, lost_range};
-use crate::client::{self, Endpoints, OperatorArgs};
+use super::report::{ReleaseAction, RestoreReport};
+use crate::client::{self, OperatorArgs};
 use crate::exit::{CliError, ExitKind};
-use crate::txn::{collect_in_doubt, decide, status};
+use crate::txn::decide;
 use serde_json::json;
-use synod_proto::ids::Gtid;
-use synod_proto::session::{Decision, InDoubtState, InDoubtTransaction, TransactionStatus};
+use synod_proto::session::Decision;
 use synod_proto::v1;
 use synod_proto::v1::resolve_request::Action;
 
@@ -58,27 +57,6 @@ fn check_is_safe(report: &RestoreReport) -> Result<(), CliError> {
     let text = format!(
         "a transaction committed in one database may be aborted in another ({}); pass `--yes` to proceed anyway",
         reasons.join("; ")
-    );
-    Err(CliError::new(ExitKind::Failed, text))
-}
-
-/// Fails if an abort could undo a part of a committed transaction. Without a restore, the log rules that out.
-pub(crate) async fn check_abort(gtid: Gtid, endpoints: &Endpoints) -> Result<(), CliError> {
-    let (_, page) = collect_in_doubt(None, 1, endpoints).await?;
-    let mut may_have_committed = lost_range(&page).is_some_and(|range| range.contains(gtid))
-        && status(gtid, endpoints).await? == TransactionStatus::Undecided;
-    if page.losses.is_some() {
-        let (listed, _) = collect_in_doubt(None, usize::MAX, endpoints).await?;
-        let is_held =
-            |one: &InDoubtTransaction| one.gtid == gtid && matches!(one.state, InDoubtState::Held { .. });
-        may_have_committed |= listed.rows.iter().any(is_held);
-    }
-    if !may_have_committed {
-        return Ok(());
-    }
-    let text = format!(
-        "{gtid} may have committed in another database before the restore; see `synod restore check`, and pass `--yes` \
-         to abort it anyway"
     );
     Err(CliError::new(ExitKind::Failed, text))
 }

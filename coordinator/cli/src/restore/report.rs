@@ -4,14 +4,12 @@ use crate::client::Endpoints;
 use crate::databases::{DatabaseLabel, DatabaseNames};
 use crate::exit::{CliError, ExitKind};
 use crate::output::join;
-use crate::txn::collect_in_doubt;
+use crate::txn::{collect_in_doubt, lost_range};
 use serde::Serialize;
 use synod_coordinator_core::state_machine::outcomes::LostRange;
 use synod_proto::ids::Gtid;
 use synod_proto::loss::{DatabaseLoss, HeldOutcome};
-use synod_proto::session::{
-    InDoubtPage, InDoubtState, InDoubtTransaction, InquiringBranch, UnreportedDatabase,
-};
+use synod_proto::session::{InDoubtState, InDoubtTransaction, InquiringBranch, UnreportedDatabase};
 
 /// What the coordinator knows about a waiting transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -125,14 +123,6 @@ pub(super) struct RestoreReport {
     pub(super) unreported: Vec<UnreportedDatabaseRow>,
     /// Number of branch inquiries that the leader dropped for lack of capacity.
     pub(super) inquiries_dropped_count: u64,
-}
-
-/// Returns the outcomes that the coordinator may have lost.
-pub(super) fn lost_range(page: &InDoubtPage) -> Option<LostRange> {
-    page.restore.as_ref().map(|restore| LostRange {
-        from: restore.from,
-        up_to: restore.up_to,
-    })
 }
 
 impl RestoreReport {

@@ -84,7 +84,8 @@ struct SpanRow {
 pub(super) fn list(
     labels: &[Label],
     filter: HistoryFilter,
-    (after, count): (Option<Gtid>, usize),
+    after: Option<Gtid>,
+    count: usize,
     client_args: &ClientArgs,
 ) -> Result<ExitKind, CliError> {
     let mut coverage = HistoryCoverage::default();

@@ -8,6 +8,7 @@ use crate::output::{Listing, age, now_unix_ms, table};
 use serde::Serialize;
 use serde_json::json;
 use synod_coordinator::stderr;
+use synod_coordinator_core::state_machine::outcomes::LostRange;
 use synod_proto::ids::Gtid;
 use synod_proto::session::{
     BranchStatus, CompletionStatus, InDoubtPage, InDoubtState, InDoubtTransaction, InquiringBranch,
@@ -97,6 +98,14 @@ pub(crate) async fn collect(
     };
     let listed = Listing::collect(count, after, page).await?;
     Ok((listed, last_page.expect("a list has at least one page")))
+}
+
+/// Returns the outcomes that the coordinator may have lost.
+pub(crate) fn lost_range(page: &InDoubtPage) -> Option<LostRange> {
+    page.restore.as_ref().map(|restore| LostRange {
+        from: restore.from,
+        up_to: restore.up_to,
+    })
 }
 
 fn transaction(in_doubt: &InDoubtTransaction) -> InDoubtRow {

@@ -5,14 +5,13 @@ mod history;
 mod in_doubt;
 mod story;
 
-pub(super) use in_doubt::collect as collect_in_doubt;
+pub(super) use in_doubt::{collect as collect_in_doubt, lost_range};
 
-use super::client::{self, ClientArgs, OperatorArgs};
+use super::client::{self, ClientArgs, Endpoints, OperatorArgs};
 use super::console::SourceArgs;
 use super::databases::{DatabaseLabel, DatabaseNames};
 use super::exit::{CliError, ExitKind};
 use super::output::{Listing, age, now_unix_ms, print, printable, show, table};
-use super::restore;
 use history::Attempts;
 use serde::Serialize;
 use serde_json::json;
@@ -21,7 +20,8 @@ use synod_console::story::{Story, is_branch_of_steps};
 use synod_proto::history::{HistoryFilter, Label};
 use synod_proto::ids::{CallId, ExecutionId, Gtid};
 use synod_proto::session::{
-    AbortCause, BranchStatus, CompletionStatus, Decision, Outcome, TransactionStatus, TransactionSummary,
+    AbortCause, BranchStatus, CompletionStatus, Decision, InDoubtState, InDoubtTransaction, Outcome,
+    TransactionStatus, TransactionSummary,
 };
 use synod_proto::v1;
 use synod_proto::v1::resolve_request::Action;
@@ -202,7 +202,7 @@ pub(super) fn run(subcommand: TxnSubcommand) -> Result<ExitKind, CliError> {
                     (_, true) => HistoryFilter::Slow,
                     _ => HistoryFilter::All,
                 };
-                return history::list(&label, filter, (after, count), &client_args);
+                return history::list(&label, filter, after, count, &client_args);
             }
             let selection = match (aborted, unfinished) {
                 (true, _) => v1::TransactionFilter::Aborted,
@@ -235,14 +235,14 @@ pub(super) fn run(subcommand: TxnSubcommand) -> Result<ExitKind, CliError> {
                 None => Action::Abort(v1::Empty {}),
             };
             if matches!(action, Action::Abort(_)) && !yes {
-                client::block_on(restore::check_abort(gtid, &operator.client.endpoints))?;
+                client::block_on(check_abort(gtid, &operator.client.endpoints))?;
             }
             resolve(gtid, action, &operator)
         }
     }
 }
 
-pub(crate) async fn status(gtid: Gtid, endpoints: &client::Endpoints) -> Result<TransactionStatus, CliError> {
+async fn status(gtid: Gtid, endpoints: &Endpoints) -> Result<TransactionStatus, CliError> {
     let status = client::call_leader(endpoints, async |client| {
         let request = v1::OutcomeRequest { gtid: gtid.into() };
         client.coordinator.outcome(request).await
@@ -374,6 +374,27 @@ pub(super) async fn decide(
         client.admin.resolve(request.clone()).await
     });
     decision.await?.try_into().map_err(unreadable)
+}
+
+/// Fails if an abort could undo a part of a committed transaction. Without a restore, the log rules that out.
+async fn check_abort(gtid: Gtid, endpoints: &Endpoints) -> Result<(), CliError> {
+    let (_, page) = collect_in_doubt(None, 1, endpoints).await?;
+    let mut may_have_committed = lost_range(&page).is_some_and(|range| range.contains(gtid))
+        && status(gtid, endpoints).await? == TransactionStatus::Undecided;
+    if page.losses.is_some() {
+        let (listed, _) = collect_in_doubt(None, usize::MAX, endpoints).await?;
+        let is_held =
+            |one: &InDoubtTransaction| one.gtid == gtid && matches!(one.state, InDoubtState::Held { .. });
+        may_have_committed |= listed.rows.iter().any(is_held);
+    }
+    if !may_have_committed {
+        return Ok(());
+    }
+    let text = format!(
+        "{gtid} may have committed in another database before the restore; see `synod restore check`, and pass `--yes` \
+         to abort it anyway"
+    );
+    Err(CliError::new(ExitKind::Failed, text))
 }
 
 fn resolve(gtid: Gtid, action: Action, operator: &OperatorArgs) -> Result<ExitKind, CliError> {
