@@ -5,7 +5,6 @@
 //! is checked in `leader/ownership.rs`. The state machine checks nothing: roles are local configuration, so
 //! replicas that consulted them in `apply` would diverge.
 
-use crate::effects::{Effects, Notice, Unsynced};
 use alloc::format;
 use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
@@ -13,8 +12,11 @@ use synod_proto::auth::{Identity, Principal, Role, Subject};
 use synod_proto::command::{Decide, Proposal};
 use synod_proto::ids::SessionId;
 use synod_proto::locks::{ListKind, LockCommand, LockServiceRequest};
-use synod_proto::session::{AbortKind, OperatorAction, Rejection, SessionRequest};
+use synod_proto::session::{AbortKind, OperatorAction, SessionRequest};
 use synod_proto::text::AuditInfo;
+
+/// The session that sent a request, and its principal.
+pub(crate) type Caller<'a> = (SessionId, &'a Principal);
 
 /// An operation that requires a permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -234,15 +236,5 @@ impl Denial {
             action,
             text,
         }
-    }
-
-    /// Passes the denial to the driver for logging, and returns the rejection for the client.
-    pub(crate) fn report(self, session: SessionId, effects: &mut Effects<Unsynced>) -> Rejection {
-        let text = self.text.clone();
-        effects.notice(Notice::Denied {
-            session,
-            denial: self,
-        });
-        Rejection::Denied { text }
     }
 }

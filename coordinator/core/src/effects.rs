@@ -66,6 +66,7 @@
 //! }
 //! ```
 
+use crate::authorization::Denial;
 use crate::paxos::durable::WriteBatch;
 use crate::paxos::{AcceptedValue, CheckpointChunk, CheckpointPosition, Envelope, PeerMessage, Slot};
 use crate::state_machine::StateMachine;
@@ -75,7 +76,7 @@ use bytes::Bytes;
 use core::hash::{Hash, Hasher};
 use core::marker::PhantomData;
 use synod_proto::ids::{ProcessNonce, ReplicaId, SessionId};
-use synod_proto::session::SessionResponse;
+use synod_proto::session::{Rejection, SessionResponse};
 
 /// Identifies the process and step that produced a set of effects. Effects may depend on the writes of
 /// earlier steps, so those of all steps must pass through one gate, in order. The gate uses this id to detect
@@ -258,7 +259,7 @@ pub enum Notice {
     /// A request of this session was denied.
     Denied {
         session: SessionId,
-        denial: crate::authorization::Denial,
+        denial: Denial,
     },
 }
 
@@ -391,6 +392,13 @@ impl Effects<Unsynced> {
 
     pub(crate) fn notice(&mut self, notice: Notice) {
         self.notices.push(notice);
+    }
+
+    /// Passes a denial to the driver for logging, and returns the rejection for the client.
+    pub(crate) fn deny(&mut self, session: SessionId, denial: Denial) -> Rejection {
+        let text = denial.text.clone();
+        self.notice(Notice::Denied { session, denial });
+        Rejection::Denied { text }
     }
 
     fn merge(&mut self, later: Self) {

@@ -4,13 +4,13 @@
 
 use super::queue::CommandOrigin;
 use super::{LeaderContext, LeaderState};
+use crate::authorization::Caller;
 use crate::effects::{Effects, Unsynced};
 use crate::ignored::IgnoreReason;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
 use core::ops::Bound::{Excluded, Unbounded};
-use synod_proto::auth::Principal;
 use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::database::Database;
 use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, ResourceId, SessionId, UnixMillis};
@@ -57,8 +57,9 @@ impl LeaderState {
     pub(super) fn on_inquire(
         &mut self,
         cx: &mut LeaderContext<'_>,
-        (session, principal): (SessionId, &Principal),
-        (branch, resource): (BranchId, ResourceId),
+        caller @ (session, _): Caller<'_>,
+        branch: BranchId,
+        resource: ResourceId,
         cluster_id: ClusterId,
         deadline: UnixMillis,
     ) {
@@ -106,16 +107,7 @@ impl LeaderState {
         } else {
             None
         };
-        let propose = |cause| {
-            self.propose_abort(
-                cx,
-                (session, principal),
-                (branch, resource),
-                cluster_id,
-                deadline,
-                cause,
-            )
-        };
+        let propose = |cause| self.propose_abort(cx, caller, (branch, resource), cluster_id, deadline, cause);
         if !cause.is_some_and(propose) {
             respond(cx.effects, session, branch, InquiryResult::Undecided);
         }
@@ -147,7 +139,7 @@ impl LeaderState {
     fn propose_abort(
         &mut self,
         cx: &LeaderContext<'_>,
-        (session, principal): (SessionId, &Principal),
+        caller @ (session, _): Caller<'_>,
         (branch, resource): (BranchId, ResourceId),
         cluster_id: ClusterId,
         deadline: UnixMillis,
@@ -167,7 +159,7 @@ impl LeaderState {
                     cluster_id,
                     deadline,
                 };
-                return self.parked.push((session, principal), again, limits).is_ok();
+                return self.parked.push(caller, again, limits).is_ok();
             }
             let decide = Decide {
                 cluster_id,

@@ -271,7 +271,8 @@ impl LeaderState {
         &mut self,
         cx: &LeaderContext<'_>,
         requester: Requester,
-        (gtid, outcome): (Gtid, Outcome),
+        gtid: Gtid,
+        outcome: Outcome,
         audit_info: AuditInfo,
     ) -> Result<(), Rejection> {
         self.check_inquiry_grace_elapsed(cx)?;

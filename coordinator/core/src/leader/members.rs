@@ -25,7 +25,8 @@ impl LeaderState {
         &mut self,
         cx: &mut LeaderContext<'_>,
         (session, request): Requester,
-        (action, replica): (MemberAction, ReplicaId),
+        action: MemberAction,
+        replica: ReplicaId,
         audit_info: AuditInfo,
     ) -> Result<(), Rejection> {
         // The new leader records the transfer: an entry proposed by the previous leader could be lost during

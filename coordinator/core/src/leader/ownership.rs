@@ -6,7 +6,7 @@
 
 use super::reads::ReadQuery;
 use super::{LeaderContext, LeaderState};
-use crate::authorization::{Action, Denial};
+use crate::authorization::{Action, Caller, Denial};
 use crate::state_machine::StateMachine;
 use crate::state_machine::locks::LockTable;
 use alloc::collections::BTreeMap;
@@ -44,7 +44,7 @@ impl LeaderState {
     pub(super) fn check_ownership(
         &self,
         machine: &StateMachine,
-        (session, principal): (SessionId, &Principal),
+        (session, principal): Caller<'_>,
         request: &SessionRequest,
     ) -> Result<(), Denial> {
         let action = Action::of(request);
@@ -133,7 +133,7 @@ impl LeaderState {
         request: Option<RequestId>,
         denial: Denial,
     ) {
-        let rejection = denial.report(session, cx.effects);
+        let rejection = cx.effects.deny(session, denial);
         if let Some(request) = request {
             self.read(cx, (session, request), ReadQuery::Rejected(rejection));
         }

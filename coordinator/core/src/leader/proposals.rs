@@ -6,7 +6,7 @@ use super::queue::CommandOrigin;
 use super::reads::{ReadQuery, Requester};
 use super::rejections::{invalid, maybe_lost, missing_audit_info, overloaded, validate_audit_info};
 use super::{LeaderContext, LeaderState};
-use crate::authorization::{Action, authorize};
+use crate::authorization::{Action, Caller, authorize};
 use crate::effects::{Effects, Unsynced};
 use crate::state_machine::StateMachine;
 use crate::state_machine::audit::is_operator_abort;
@@ -15,7 +15,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use synod_proto::auth::Principal;
 use synod_proto::command::{Decide, Proposal};
-use synod_proto::ids::{Gtid, SessionId};
+use synod_proto::ids::Gtid;
 use synod_proto::limits::{MAX_BRANCHES, MAX_DEADLINE_MS, MAX_TEXT_BYTES};
 use synod_proto::routing::{RoutedBranch, RoutingHints};
 use synod_proto::session::{
@@ -48,7 +48,7 @@ impl LeaderState {
             if is_by_operator && self.needs_resolution(cx.machine, decide.gtid) {
                 let (author, reason) = cause.text.split_once(": ").ok_or_else(missing_audit_info)?;
                 let audit_info = validate_audit_info(AuditInfo::new(author, reason))?;
-                return self.resolve_held(cx, requester, (decide.gtid, Outcome::Aborted), audit_info);
+                return self.resolve_held(cx, requester, decide.gtid, Outcome::Aborted, audit_info);
             }
             command = decide.encode();
         }
@@ -65,7 +65,7 @@ impl LeaderState {
             let age_ms = cx.now.wall.0.saturating_sub(decide.gtid.began_at().0);
             return self
                 .queue
-                .push_outcome((cx.now.monotonic, age_ms), command, origin, limits);
+                .push_outcome(cx.now.monotonic, age_ms, command, origin, limits);
         }
         if is_by_operator {
             return Err(outcome_table_full());
@@ -241,12 +241,11 @@ impl LeaderState {
 /// Decodes a proposal, and checks that the principal's role permits what it contains (T19).
 fn decode_authorized(
     cx: &mut LeaderContext<'_>,
-    (session, principal): (SessionId, &Principal),
+    (session, principal): Caller<'_>,
     command: &Bytes,
 ) -> Result<Decide, Rejection> {
     let decide = Decide::decode(command).map_err(|error| invalid(format!("malformed proposal: {error}")))?;
-    authorize(principal, Action::of_proposal(&decide))
-        .map_err(|denial| denial.report(session, cx.effects))?;
+    authorize(principal, Action::of_proposal(&decide)).map_err(|denial| cx.effects.deny(session, denial))?;
     Ok(decide)
 }
 

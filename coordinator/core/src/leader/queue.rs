@@ -1,6 +1,7 @@
 //! The leader's proposal queue: commands bound for the log and their proposers. Also holds parked requests.
 
 use super::history::PendingReport;
+use crate::authorization::Caller;
 use crate::config::Limits;
 use crate::paxos::Slot;
 use crate::paxos::proposer::LogBarrier;
@@ -128,7 +129,8 @@ impl ProposalQueue {
     /// Queues an outcome of a transaction that began `age_ms` ago. It waits for others only if it is not alone.
     pub(super) fn push_outcome(
         &mut self,
-        (now, age_ms): (Timestamp, u64),
+        now: Timestamp,
+        age_ms: u64,
         command: Bytes,
         origin: CommandOrigin,
         limits: &Limits,
@@ -310,7 +312,7 @@ pub(super) struct ParkedRequests {
 impl ParkedRequests {
     pub(super) fn push(
         &mut self,
-        (session, principal): (SessionId, &Principal),
+        (session, principal): Caller<'_>,
         request: SessionRequest,
         limits: &Limits,
     ) -> Result<(), Rejection> {

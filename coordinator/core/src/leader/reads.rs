@@ -205,7 +205,7 @@ impl LeaderState {
                         self.serve_lock_query(cx, requester, lock_request);
                         continue;
                     };
-                    let rejection = denial.report(session, cx.effects);
+                    let rejection = cx.effects.deny(session, denial);
                     SessionResponse::Rejected { request, rejection }
                 }
                 ReadQuery::Transactions {

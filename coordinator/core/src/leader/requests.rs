@@ -6,6 +6,7 @@ use super::queue::CommandOrigin;
 use super::reads::{ReadQuery, Requester};
 use super::rejections::{invalid, maybe_lost, not_delivered, overloaded, validate_audit_info};
 use super::{LeaderContext, LeaderState, SessionClient};
+use crate::authorization::Caller;
 use crate::effects::Notice;
 use crate::ignored::IgnoreReason;
 use crate::state_machine::outcomes::RecordedOutcome;
@@ -38,11 +39,11 @@ impl LeaderState {
     pub(crate) fn on_request(
         &mut self,
         cx: &mut LeaderContext<'_>,
-        (session, principal): (SessionId, &Principal),
+        caller @ (session, _): Caller<'_>,
         request: SessionRequest,
     ) {
         let number = request.id();
-        if let Err(rejection) = self.dispatch_request(cx, (session, principal), request)
+        if let Err(rejection) = self.dispatch_request(cx, caller, request)
             && let Some(request) = number
         {
             cx.effects
@@ -53,10 +54,10 @@ impl LeaderState {
     fn dispatch_request(
         &mut self,
         cx: &mut LeaderContext<'_>,
-        (session, principal): (SessionId, &Principal),
+        caller @ (session, principal): Caller<'_>,
         request: SessionRequest,
     ) -> Result<(), Rejection> {
-        let ownership = self.check_ownership(cx.machine, (session, principal), &request);
+        let ownership = self.check_ownership(cx.machine, caller, &request);
         if ownership.is_ok()
             && let Some(response) = cx.machine.query(&request, &|branch| self.delivery(branch))
         {
@@ -72,7 +73,7 @@ impl LeaderState {
                 | SessionRequest::MessagesDelivered { .. }
         );
         if !self.is_serving && !is_report {
-            return self.parked.push((session, principal), request, &cx.config.limits);
+            return self.parked.push(caller, request, &cx.config.limits);
         }
         if let Err(denial) = ownership {
             self.deny(cx, session, request.id(), denial);
@@ -126,7 +127,7 @@ impl LeaderState {
                 resource,
                 cluster_id,
                 deadline,
-            } => self.on_inquire(cx, (session, principal), (branch, resource), cluster_id, deadline),
+            } => self.on_inquire(cx, caller, branch, resource, cluster_id, deadline),
             SessionRequest::Acknowledge { branch, resource } => {
                 self.on_acknowledge(cx, session, branch, resource);
             }
@@ -218,7 +219,7 @@ impl LeaderState {
             }
             OperatorAction::ConfirmClocks => Command::ConfirmClocks(self.time_to_confirm(cx)?, audit_info),
             OperatorAction::CommitLost(gtid) if self.needs_resolution(cx.machine, gtid) => {
-                return self.resolve_held(cx, requester, (gtid, Outcome::Committed), audit_info);
+                return self.resolve_held(cx, requester, gtid, Outcome::Committed, audit_info);
             }
             OperatorAction::CommitLost(gtid) => {
                 self.check_inquiry_grace_elapsed(cx)?;
@@ -249,7 +250,7 @@ impl LeaderState {
             }
             OperatorAction::SetOwner(resource, owner) => Command::SetOwner(resource, owner, audit_info),
             OperatorAction::ChangeMember(action, replica) => {
-                return self.on_change_member(cx, requester, (action, replica), audit_info);
+                return self.on_change_member(cx, requester, action, replica, audit_info);
             }
         };
         self.push(cx, &command, requester)

@@ -5,13 +5,13 @@
 //! they have a leader. Nothing is decided during the attempt, so the replica first checks that it can win.
 
 use super::{AdmissionState, PaxosRole, Replica, StorageState};
+use crate::authorization::Caller;
 use crate::effects::{Effects, Notice, Unsynced};
 use crate::leader::validate_audit_info;
 use crate::time::Now;
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
-use synod_proto::auth::Principal;
 use synod_proto::ids::{ReplicaId, SessionId};
 use synod_proto::session::{Rejection, SessionRequest, SessionResponse};
 use synod_proto::text::AuditInfo;
@@ -22,8 +22,9 @@ impl Replica {
     pub(super) fn on_transfer_request(
         &mut self,
         now: Now,
-        (session, principal): (SessionId, &Principal),
-        (request, audit_info): (SessionRequest, AuditInfo),
+        (session, principal): Caller<'_>,
+        request: SessionRequest,
+        audit_info: AuditInfo,
         effects: &mut Effects<Unsynced>,
     ) {
         let AuditInfo { author, reason } = match validate_audit_info(audit_info) {

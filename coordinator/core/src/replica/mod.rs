@@ -30,7 +30,7 @@ use checkpoints::CheckpointState;
 use divergence::DivergenceDetector;
 use scrub::Scrubber;
 
-use crate::authorization::{Action, authorize, stamp_author};
+use crate::authorization::{Action, Caller, authorize, stamp_author};
 use crate::clocks::SteadyClock;
 use crate::effects::{Effects, Fetch, Notice, OutgoingResponse, StepId, Unsynced};
 use crate::leader::{DeferredDrop, History, LeaderContext, LeaderState, check_database};
@@ -512,17 +512,17 @@ impl Replica {
     fn on_request(
         &mut self,
         now: Now,
-        (session, principal): (SessionId, &Principal),
+        caller @ (session, principal): Caller<'_>,
         mut request: SessionRequest,
         effects: &mut Effects<Unsynced>,
     ) {
         if let Err(denial) = authorize(principal, Action::of(&request)) {
-            let rejection = denial.report(session, effects);
+            let rejection = effects.deny(session, denial);
             return leader_transfer::reject(session, &request, rejection, effects);
         }
         stamp_author(principal, &mut request);
         if let Some((leadership, mut cx)) = self.leading(now, effects) {
-            return leadership.on_request(&mut cx, (session, principal), request);
+            return leadership.on_request(&mut cx, caller, request);
         }
         if let SessionRequest::Intervene {
             action: OperatorAction::ChangeMember(MemberAction::Lead, replica),
@@ -532,7 +532,7 @@ impl Replica {
             && *replica == self.config.replica
         {
             let audit_info = audit_info.clone();
-            return self.on_transfer_request(now, (session, principal), (request, audit_info), effects);
+            return self.on_transfer_request(now, caller, request, audit_info, effects);
         }
         if matches!(request, SessionRequest::Attach { .. })
             && self.awaits_successor(now)

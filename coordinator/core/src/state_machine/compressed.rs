@@ -17,7 +17,6 @@
 //! | branch that caused an abort, if any | 16 |
 
 use super::digest::{hash_of, insert_new, mix_bytes};
-use super::outcome_table::BUCKET_MS_BITS;
 use super::record::{BranchDigest, DeliveredBranch, OutcomeRecord, RecordedOutcome};
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -28,6 +27,9 @@ use synod_proto::codec;
 use synod_proto::ids::{CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::session::{AbortCause, AbortKind};
+
+/// A time bucket spans 2^5 ms. At the rate that fills the table, there are 19,000 buckets of 3,400 records.
+pub(super) const BUCKET_MS_BITS: u32 = 5;
 
 /// Stride of the sparse index. A lookup scans from the nearest indexed record.
 const INDEX_STRIDE: usize = 16;

@@ -15,6 +15,7 @@ mod unfinished;
 
 pub(super) use time_bucket::TimeBucket;
 
+use super::compressed::BUCKET_MS_BITS;
 use super::record::OutcomeRecord;
 use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, VecDeque};
@@ -25,9 +26,6 @@ use core::hash::{Hash, Hasher};
 use core::ops::Bound::{self, Excluded, Unbounded};
 use synod_proto::codec;
 use synod_proto::ids::{Gtid, UnixMillis};
-
-/// A time bucket spans 2^5 ms. At the rate that fills the table, there are 19,000 buckets of 3,400 records.
-pub(super) const BUCKET_MS_BITS: u32 = 5;
 
 /// Records below the watermark are dropped in steps of 2^8 ms. This timing is part of the replicated state:
 /// replicas of all versions must agree on it, regardless of their bucket size.
