@@ -1,18 +1,13 @@
 //! The client side of a handshake.
 
-use crate::certificate::server_name;
-use crate::connection::TlsConnection;
+use crate::connection::{TlsConnection, explain_handshake, handshake};
 use crate::credentials::Tls;
-use crate::error::explain;
 use crate::stream::TlsStream;
-use rustls::ClientConfig;
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 use synod_proto::net::{Connector, Io};
 use tokio::io::AsyncBufReadExt as _;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 
 /// Longest wait for an HTTP/2 server's first frame. A server that also serves HTTP/1 may wait for the client.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_millis(500);
@@ -52,32 +47,5 @@ impl Tls {
         let stream = handshake(&credentials.peer_client, io, address).await?;
         let connection = TlsConnection::new(stream.into(), &credentials.certificate)?;
         TlsStream::client(self, connection, address)
-    }
-}
-
-pub(crate) async fn handshake(
-    config: &Arc<ClientConfig>,
-    io: Box<dyn Io>,
-    address: &str,
-) -> io::Result<tokio_rustls::client::TlsStream<Box<dyn Io>>> {
-    let invalid = || {
-        io::Error::new(
-            io::ErrorKind::InvalidInput,
-            format!("`{address}` has no valid host name"),
-        )
-    };
-    let name = server_name(address).ok_or_else(invalid)?;
-    let connecting = TlsConnector::from(config.clone()).connect(name, io);
-    connecting.await.map_err(explain_handshake)
-}
-
-fn explain_handshake(error: io::Error) -> io::Error {
-    match error.kind() {
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
-            error.kind(),
-            "the server closed the connection during the TLS handshake; it is starting, is overloaded, or does \
-             not use TLS",
-        ),
-        _ => explain(error),
     }
 }

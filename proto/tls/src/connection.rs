@@ -1,12 +1,16 @@
-//! One TLS connection, after its handshake.
+//! One TLS connection, and the client's handshake that opens it.
 
-use crate::certificate::Certificate;
+use crate::certificate::{Certificate, server_name};
+use crate::error::explain;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use rustls::ClientConfig;
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use synod_proto::net::Io;
 use tokio::time::sleep;
+use tokio_rustls::TlsConnector;
 
 /// Longest time between two checks of the wall clock, which may be set, or advance during a suspend.
 const MAX_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,5 +53,32 @@ impl TlsConnection {
             }
         }
         .boxed()
+    }
+}
+
+pub(crate) async fn handshake(
+    config: &Arc<ClientConfig>,
+    io: Box<dyn Io>,
+    address: &str,
+) -> io::Result<tokio_rustls::client::TlsStream<Box<dyn Io>>> {
+    let invalid = || {
+        io::Error::new(
+            io::ErrorKind::InvalidInput,
+            format!("`{address}` has no valid host name"),
+        )
+    };
+    let name = server_name(address).ok_or_else(invalid)?;
+    let connecting = TlsConnector::from(config.clone()).connect(name, io);
+    connecting.await.map_err(explain_handshake)
+}
+
+pub(crate) fn explain_handshake(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
+            error.kind(),
+            "the server closed the connection during the TLS handshake; it is starting, is overloaded, or does \
+             not use TLS",
+        ),
+        _ => explain(error),
     }
 }

@@ -4,7 +4,6 @@ use crate::certificate::{Certificate, Validity};
 use crate::error::{TlsError, describe};
 use crate::reload::{FromFiles, WatchedFiles};
 use crate::renewal::{ALPN_RENEWAL, Renewals};
-use crate::verify::Usage;
 use rustls::client::Resumption;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -166,6 +165,13 @@ impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Tls").field(&self.certificate()).finish()
     }
+}
+
+/// The side of a handshake on which a certificate is presented.
+#[derive(Clone, Copy)]
+pub(crate) enum Usage {
+    Client,
+    Server,
 }
 
 /// The contents of the files at one time.

@@ -16,6 +16,7 @@ mod error;
 pub mod issue;
 mod reload;
 mod renewal;
+mod renewal_dialer;
 mod roles;
 mod server;
 mod stream;

@@ -1,11 +1,10 @@
 //! The server side of a handshake, and the responses to clients that cannot be served.
 
 use crate::connection::TlsConnection;
-use crate::credentials::Tls;
+use crate::credentials::{Tls, Usage};
 use crate::error::{TlsError, explain, tls_cause};
 use crate::renewal::ALPN_RENEWAL;
 use crate::stream::TlsStream;
-use crate::verify::Usage;
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
 use std::convert::Infallible;

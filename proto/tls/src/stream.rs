@@ -4,7 +4,8 @@ use crate::certificate::Certificate;
 use crate::connection::{TlsConnection, TlsIo};
 use crate::credentials::{ALPN_HTTP2, Tls};
 use crate::error::explain;
-use crate::renewal::{self, RenewalAcceptor, RenewalDialer};
+use crate::renewal::RenewalAcceptor;
+use crate::renewal_dialer::{self, RenewalDialer};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::task::AtomicWaker;
@@ -113,7 +114,7 @@ impl TlsStream {
     #[doc(hidden)]
     #[must_use]
     pub fn reconnect_after(&self) -> Duration {
-        renewal::delay(self.connection.expires_at())
+        renewal_dialer::delay(self.connection.expires_at())
     }
 
     /// Returns whether the handshake negotiated HTTP/2, as gRPC clients do.

@@ -1,19 +1,12 @@
 //! Verifies a process's own certificate as the other side of a connection would, if it had the same CA bundle.
 
-use crate::credentials::{Credentials, Tls};
+use crate::credentials::{Credentials, Tls, Usage};
 use crate::error::describe;
 use crate::{Certificate, TlsError};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::UnixTime;
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error};
-
-/// The side of a handshake on which a certificate is presented.
-#[derive(Clone, Copy)]
-pub(crate) enum Usage {
-    Client,
-    Server,
-}
 
 /// Why a certificate fails verification, from the least to the most serious.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
