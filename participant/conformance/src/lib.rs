@@ -90,6 +90,7 @@ mod fixture;
 mod image;
 mod memory_disk;
 mod report;
+mod verdict;
 
 use std::fmt;
 use std::future::Future;
@@ -101,8 +102,9 @@ use synod::resource::{ResourceError, ResourceManager};
 pub use checks::Check;
 pub use image::ImageDirectory;
 pub use memory_disk::{MemoryDisk, MemoryDiskBackend, PowerLoss};
-pub use report::{CheckReport, CheckVerdict, ConformanceReport, ContractRule, ContractViolation};
+pub use report::{CheckReport, ConformanceReport};
 pub use synod_servers::PrivateServer;
+pub use verdict::{CheckVerdict, ContractRule, ContractViolation};
 
 /// The local transaction type that the harness's resource manager exposes to applications.
 pub type TransactionOf<H> = <OpenTransaction<H> as Deref>::Target;
