@@ -136,7 +136,7 @@ impl SessionConnection {
         }
     }
 
-    fn is_open(&self, connection: ConnectionId) -> bool {
+    pub(super) fn is_open(&self, connection: ConnectionId) -> bool {
         connection == self.id && self.state != ConnectionState::Waiting
     }
 
@@ -362,32 +362,6 @@ impl Session {
         self.connection.discovered = discovered.collect();
     }
 
-    pub(super) fn on_lost(
-        &mut self,
-        now: Now,
-        connection: ConnectionId,
-        reason: String,
-        effects: &mut Vec<SessionEffect>,
-    ) {
-        if !self.connection.is_open(connection) {
-            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::StaleConnection));
-        }
-        self.reconnect(now, reason, None, effects);
-    }
-
-    pub(super) fn on_denied(
-        &mut self,
-        now: Now,
-        connection: ConnectionId,
-        text: String,
-        effects: &mut Vec<SessionEffect>,
-    ) {
-        if !self.connection.is_open(connection) {
-            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::StaleConnection));
-        }
-        self.on_session_rejected(now, &Rejection::Denied { text }, None, effects);
-    }
-
     /// Handles a rejected `Attach`. The session disconnects if the replica is not the leader or rejects the
     /// first attachment. A later rejection affects only the offered database.
     pub(super) fn on_attachment_rejected(
@@ -511,7 +485,7 @@ impl Session {
         }
     }
 
-    fn reconnect(
+    pub(super) fn reconnect(
         &mut self,
         now: Now,
         reason: String,

@@ -174,9 +174,14 @@ impl Session {
                 self.close_probe(connection, &mut effects);
             }
             SessionInput::Opened { connection } => self.on_opened(connection, &mut effects),
-            SessionInput::Lost { connection, reason } => self.on_lost(now, connection, reason, &mut effects),
-            SessionInput::Denied { connection, reason } => {
-                self.on_denied(now, connection, reason, &mut effects);
+            SessionInput::Lost { connection, .. } | SessionInput::Denied { connection, .. }
+                if !self.connection.is_open(connection) =>
+            {
+                effects.push(SessionEffect::Ignored(SessionIgnoreReason::StaleConnection));
+            }
+            SessionInput::Lost { reason, .. } => self.reconnect(now, reason, None, &mut effects),
+            SessionInput::Denied { reason, .. } => {
+                self.on_session_rejected(now, &Rejection::Denied { text: reason }, None, &mut effects);
             }
             SessionInput::Received {
                 connection,
