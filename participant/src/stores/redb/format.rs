@@ -31,6 +31,11 @@ pub(super) const MARKER: ByteTable = TableDefinition::new("synod:marker");
 pub(super) const ACCEPTANCES_NAME: &str = "synod:acceptance";
 pub(super) const ACCEPTANCES: ByteTable = TableDefinition::new(ACCEPTANCES_NAME);
 
+/// Table of the highest fencing token seen for each lock. See also
+/// [`RESTORE_COUNT_KEY`](crate::stores::RESTORE_COUNT_KEY).
+pub(super) const FENCE: &str = "synod:fence";
+pub(super) const INTENTS: &str = "synod:step_intent";
+
 /// Table names with this prefix are reserved for Synod.
 pub(super) const RESERVED_PREFIX: &str = "synod:";
 

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use synod_participant_core::loss::{MarkerTimes, ServerId};
 use synod_proto::ids::{BranchId, Gtid, UnixMillis};
 
-use super::{FENCE, RedbDatabase};
+use super::RedbDatabase;
+use super::format::FENCE;
 use crate::ledger::LedgerTables;
 use crate::resource::{ResourceError, ResourceManager as _};
 

@@ -38,10 +38,7 @@ impl RedbTransaction {
         key: &[u8],
     ) -> Result<LockKey, ResourceError> {
         self.check_open()?;
-        let key = LockKey {
-            table: table.into(),
-            key: Bytes::copy_from_slice(key),
-        };
+        let key = LockKey::new(table, key);
         self.lock_checked(key).await
     }
 
@@ -52,10 +49,7 @@ impl RedbTransaction {
         key: &[u8],
     ) -> Result<Option<LockKey>, ResourceError> {
         self.check_open()?;
-        let key = LockKey {
-            table: table.into(),
-            key: Bytes::copy_from_slice(key),
-        };
+        let key = LockKey::new(table, key);
         let mut state = self.store.core.state();
         if !state.is_active(self.owner) {
             drop(state);
@@ -69,6 +63,15 @@ impl RedbTransaction {
         Ok(Some(key))
     }
 
+    /// Reads a row that this transaction has locked.
+    pub(super) fn get_locked(&self, key: &LockKey) -> Result<Option<Bytes>, ResourceError> {
+        match &self.intents[key] {
+            WriteIntent::Put(value) => Ok(Some(value.clone())),
+            WriteIntent::Delete => Ok(None),
+            WriteIntent::Lock => self.core().snapshot()?.get(&key.table, &key.key),
+        }
+    }
+
     /// Locks and reads a row in a system table.
     pub(super) async fn get_system_row(
         &mut self,
@@ -76,11 +79,7 @@ impl RedbTransaction {
         key: &[u8],
     ) -> Result<Option<Bytes>, ResourceError> {
         let key = self.lock_system_row(table, key).await?;
-        match &self.intents[&key] {
-            WriteIntent::Put(value) => Ok(Some(value.clone())),
-            WriteIntent::Delete => Ok(None),
-            WriteIntent::Lock => self.core().snapshot()?.get(table, &key.key),
-        }
+        self.get_locked(&key)
     }
 
     /// Writes a row in a system table.

@@ -23,6 +23,13 @@ pub(super) struct LockKey {
 }
 
 impl LockKey {
+    pub(super) fn new(table: &str, key: &[u8]) -> Self {
+        Self {
+            table: table.into(),
+            key: Bytes::copy_from_slice(key),
+        }
+    }
+
     /// Formats the key for error messages.
     pub(super) fn display_key(&self) -> String {
         const MAX_SHOWN_BYTES: usize = 64;

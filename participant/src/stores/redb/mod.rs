@@ -67,7 +67,7 @@ mod writer;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use ::redb::WriteTransaction;
+use ::redb::{Database, WriteTransaction};
 use bytes::Bytes;
 use synod_participant_core::loss::ServerId;
 use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, UnixMillis};
@@ -78,9 +78,9 @@ use crate::resource::{
     Ledger, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, RiskMonitor, Watermark,
 };
 use crate::stores::{RESTORE_COUNT_KEY, Rebind, check_cluster_id};
-use format::{AccessError, PreparedRow, byte_count};
+use format::{AccessError, FENCE, PreparedRow, byte_count};
 use outbox::leases::RelayLeases;
-use rows::RedbWriteBatch;
+use rows::{RedbWriteBatch, WriteResult};
 use snapshot::next_watermark;
 use state::{RedbBranchPhase, RedbCore, RedbState};
 use tokio::sync::oneshot;
@@ -111,8 +111,7 @@ const _: () = assert!(
 );
 
 /// [`RedbWriteBatch::commit`] or [`RedbWriteBatch::abort`].
-type PhaseTwoFn =
-    fn(&mut RedbWriteBatch<'_>, &BranchId) -> Result<Result<FinishResult, ResourceError>, AccessError>;
+type PhaseTwoFn = fn(&mut RedbWriteBatch<'_>, &BranchId) -> WriteResult<FinishResult>;
 
 /// Resource manager for a redb file. See the [module documentation](self) for its guarantees.
 ///
@@ -148,9 +147,7 @@ impl RedbInner {
     async fn change<T: Send + 'static>(
         &self,
         byte_count: usize,
-        work: impl FnOnce(&mut RedbWriteBatch<'_>) -> Result<Result<T, ResourceError>, AccessError>
-        + Send
-        + 'static,
+        work: impl FnOnce(&mut RedbWriteBatch<'_>) -> WriteResult<T> + Send + 'static,
         update_state: impl FnOnce(&mut RedbState, &Result<T, ResourceError>) + Send + 'static,
     ) -> Result<T, ResourceError> {
         let job = |reply: ResultSender<T>| {
@@ -209,8 +206,11 @@ impl RedbDatabase {
         RedbOptions::default().open(path)
     }
 
-    fn start(core: RedbCore) -> Result<Self, ResourceError> {
-        let core = Arc::new(core);
+    fn start(
+        options: RedbOptions,
+        opener: impl Fn() -> Result<Database, ResourceError> + Send + Sync + 'static,
+    ) -> Result<Self, ResourceError> {
+        let core = Arc::new(RedbCore::new(options, Box::new(opener))?);
         let writer = RedbWriter::start(&core)?;
         let risks = RiskMonitor::new(core.options.name.as_deref().unwrap_or_default(), false);
         Ok(Self {
@@ -321,9 +321,6 @@ impl RedbDatabase {
         self.inner.core.state().lock_counts()
     }
 }
-
-/// Table of the highest fencing token seen for each lock. See also [`RESTORE_COUNT_KEY`].
-const FENCE: &str = "synod:fence";
 
 impl FencingStore for RedbDatabase {
     async fn record_token(

@@ -4,13 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ::redb::{Database, StorageBackend};
+use ::redb::{Database, StorageBackend, WriteTransaction};
 use futures::future::BoxFuture;
 use synod_proto::environment::WallClock;
 
 use super::RedbDatabase;
 use super::file::{self, open_error};
-use super::state::{OpenDatabaseFn, RedbCore};
 use crate::resource::ResourceError;
 
 /// Options for opening a [`RedbDatabase`].
@@ -154,11 +153,11 @@ impl RedbOptions {
         }
         self.path = Some(path.clone());
         let cache_bytes = self.cache_bytes;
-        self.start(Box::new(move || {
+        RedbDatabase::start(self, move || {
             let mut builder = Database::builder();
             builder.set_cache_size(cache_bytes);
             file::open(&builder, &path)
-        }))
+        })
     }
 
     /// Opens the store on a custom storage backend, such as a simulated disk. [`RedbDatabase::reopen`] calls
@@ -171,16 +170,27 @@ impl RedbOptions {
         backend: impl Fn() -> B + Send + Sync + 'static,
     ) -> Result<RedbDatabase, ResourceError> {
         let cache_bytes = self.cache_bytes;
-        self.start(Box::new(move || {
+        RedbDatabase::start(self, move || {
             let mut builder = Database::builder();
             builder.set_cache_size(cache_bytes);
             builder
                 .create_with_backend(backend())
                 .map_err(|error| open_error("the storage backend", error))
-        }))
+        })
     }
 
-    fn start(self, opener: OpenDatabaseFn) -> Result<RedbDatabase, ResourceError> {
-        RedbDatabase::start(RedbCore::new(self, opener)?)
+    /// Returns the canonical path of the open file, or `None` for a custom backend.
+    pub(super) fn home(&self) -> Option<String> {
+        let path = self.path.as_ref()?.canonicalize().ok()?;
+        Some(path.to_string_lossy().into_owned())
+    }
+
+    /// Begins a write transaction whose commit is atomic and immediately durable.
+    pub(super) fn begin_write(&self, database: &Database) -> Result<WriteTransaction, ::redb::Error> {
+        let mut tx = database.begin_write()?;
+        tx.set_durability(::redb::Durability::Immediate)?;
+        tx.set_two_phase_commit(true);
+        tx.set_quick_repair(self.quick_repair);
+        Ok(tx)
     }
 }

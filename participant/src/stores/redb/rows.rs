@@ -1,38 +1,28 @@
 //! Row changes that the writer applies for each request, within one redb transaction.
 
-use ::redb::{Database, ReadableTable, Table, TableDefinition, WriteTransaction};
+use ::redb::{ReadableTable, Table, TableDefinition, WriteTransaction};
 use synod_proto::codec;
 use synod_proto::ids::{BranchId, ClusterId, UnixMillis};
 use synod_proto::session::Outcome;
 
 use super::format::{
-    self, AccessError, ByteTable, IDENTITY, MARKER, NAME_CLUSTER_ID, NAME_HOME, NAME_RESOURCE,
-    NAME_WATERMARK, OutcomeMarker, PREPARED, PreparedRow, WriteIntent,
+    self, AccessError, ByteTable, FENCE, IDENTITY, INTENTS, MARKER, NAME_CLUSTER_ID, NAME_HOME,
+    NAME_RESOURCE, NAME_WATERMARK, OutcomeMarker, PREPARED, PreparedRow, WriteIntent,
 };
 use super::locks::{LockKey, LockOwner};
 use super::outbox::tables::delete_messages;
 use super::outbox::write::{PUBLICATIONS, publish};
 use super::snapshot::{is_unfinished, next_watermark};
 use super::state::{RedbBranchPhase, RedbCore};
-use super::steps::INTENTS;
 use super::system_tables::append_audit_record;
-use super::{FENCE, RedbOptions};
 use crate::resource::{FinishResult, ResourceError, ResourceIdentity, Watermark};
 use crate::stores::{Rebind, check_cluster_id};
 
 /// Maximum number of markers deleted by one `forget`, so that other requests can run between batches.
 pub(super) const MAX_FORGET_ROWS: usize = 10_000;
 
-impl RedbOptions {
-    /// Begins a write transaction whose commit is atomic and immediately durable.
-    pub(super) fn begin_write(&self, database: &Database) -> Result<WriteTransaction, ::redb::Error> {
-        let mut tx = database.begin_write()?;
-        tx.set_durability(::redb::Durability::Immediate)?;
-        tx.set_two_phase_commit(true);
-        tx.set_quick_repair(self.quick_repair);
-        Ok(tx)
-    }
-}
+/// The result of one change in a batch. The inner error rejects only that change, and the outer one closes the store.
+pub(super) type WriteResult<T> = Result<Result<T, ResourceError>, AccessError>;
 
 type WritableByteTable<'tx> = Table<'tx, &'static [u8], &'static [u8]>;
 
@@ -61,11 +51,7 @@ impl<'tx> RedbWriteBatch<'tx> {
         })
     }
 
-    pub(super) fn prepare(
-        &mut self,
-        owner: LockOwner,
-        row: &PreparedRow,
-    ) -> Result<Result<(), ResourceError>, AccessError> {
+    pub(super) fn prepare(&mut self, owner: LockOwner, row: &PreparedRow) -> WriteResult<()> {
         let branch = row.context.branch;
         // Check in the transaction that writes the row, so that no `forget` can run in between.
         let watermark = self.watermark()?;
@@ -95,10 +81,7 @@ impl<'tx> RedbWriteBatch<'tx> {
         Ok(Ok(()))
     }
 
-    pub(super) fn commit(
-        &mut self,
-        branch: &BranchId,
-    ) -> Result<Result<FinishResult, ResourceError>, AccessError> {
+    pub(super) fn commit(&mut self, branch: &BranchId) -> WriteResult<FinishResult> {
         let key = format::branch_key(branch);
         let Some(row) = self.take_prepared(branch)? else {
             return self.commit_without_row(branch);
@@ -114,10 +97,7 @@ impl<'tx> RedbWriteBatch<'tx> {
     }
 
     /// Handles a commit for a branch that is not prepared. Absence proves nothing; only a marker does.
-    fn commit_without_row(
-        &self,
-        branch: &BranchId,
-    ) -> Result<Result<FinishResult, ResourceError>, AccessError> {
+    fn commit_without_row(&self, branch: &BranchId) -> WriteResult<FinishResult> {
         let detail = match self.marker(branch)? {
             Some(OutcomeMarker::Committed { .. }) => return Ok(Ok(FinishResult::AlreadyApplied)),
             Some(OutcomeMarker::Aborted { at }) => {
@@ -140,10 +120,7 @@ impl<'tx> RedbWriteBatch<'tx> {
         Ok(Ok(FinishResult::Unknown(detail)))
     }
 
-    pub(super) fn abort(
-        &mut self,
-        branch: &BranchId,
-    ) -> Result<Result<FinishResult, ResourceError>, AccessError> {
+    pub(super) fn abort(&mut self, branch: &BranchId) -> WriteResult<FinishResult> {
         let was_prepared = self.take_prepared(branch)?.is_some();
         if !was_prepared {
             match self.marker(branch)? {
@@ -173,7 +150,7 @@ impl<'tx> RedbWriteBatch<'tx> {
         &mut self,
         owner: LockOwner,
         intents: &[(LockKey, WriteIntent)],
-    ) -> Result<Result<(), ResourceError>, AccessError> {
+    ) -> WriteResult<()> {
         if !self.core.state().is_active(owner) {
             return Ok(Err(ResourceError::Closed));
         }
@@ -182,10 +159,7 @@ impl<'tx> RedbWriteBatch<'tx> {
         Ok(Ok(()))
     }
 
-    pub(super) fn bind(
-        &mut self,
-        cluster_id: ClusterId,
-    ) -> Result<Result<ResourceIdentity, ResourceError>, AccessError> {
+    pub(super) fn bind(&mut self, cluster_id: ClusterId) -> WriteResult<ResourceIdentity> {
         match self.cluster_id()? {
             Some(found) if found != cluster_id => {
                 return Ok(Err(ResourceError::ForeignClusterId {
@@ -211,10 +185,7 @@ impl<'tx> RedbWriteBatch<'tx> {
         }
     }
 
-    pub(super) fn rebind(
-        &mut self,
-        rebind: &Rebind,
-    ) -> Result<Result<ResourceIdentity, ResourceError>, AccessError> {
+    pub(super) fn rebind(&mut self, rebind: &Rebind) -> WriteResult<ResourceIdentity> {
         if let Err(rejected) = check_cluster_id(self.cluster_id()?, rebind.from) {
             return Ok(Err(rejected));
         }

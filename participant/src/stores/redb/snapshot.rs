@@ -117,11 +117,7 @@ impl Snapshot {
     /// Same as [`get`](Self::get). Also fails if more than [`MAX_SCAN_ROWS`] rows match.
     pub fn scan(&self, table: &str, prefix: impl AsRef<[u8]>) -> Result<Vec<Row>, ResourceError> {
         let rows = self.scan_page(table, prefix, None, MAX_SCAN_ROWS + 1)?;
-        if rows.len() > MAX_SCAN_ROWS {
-            Err(too_many_rows(table))
-        } else {
-            Ok(rows)
-        }
+        check_scan_limit(table, rows)
     }
 
     /// Returns up to `max_count` rows whose key starts with `prefix` and sorts after `after`, in key order.
@@ -322,10 +318,12 @@ impl Snapshot {
     }
 }
 
-pub(super) fn too_many_rows(table: &str) -> ResourceError {
-    ResourceError::Invalid(format!(
-        "more than {MAX_SCAN_ROWS} rows of `{table}` match; use scan_page"
-    ))
+pub(super) fn check_scan_limit(table: &str, rows: Vec<Row>) -> Result<Vec<Row>, ResourceError> {
+    if rows.len() > MAX_SCAN_ROWS {
+        let text = format!("more than {MAX_SCAN_ROWS} rows of `{table}` match; use scan_page");
+        return Err(ResourceError::Invalid(text));
+    }
+    Ok(rows)
 }
 
 /// Returns the new watermark after receiving one from the coordinator. It never decreases, unless an operator

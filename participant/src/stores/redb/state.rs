@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use ::redb::Database;
+use ::redb::{Database, ReadableDatabase as _};
 use synod_proto::ids::{BranchId, ResourceId, UnixMillis};
 use tokio::sync::oneshot;
 
 use super::RedbOptions;
-use super::format::{FORMAT, IDENTITY, MARKER, NAME_FORMAT, NAME_RESOURCE, PREPARED};
+use super::format::{AccessError, FORMAT, IDENTITY, MARKER, NAME_FORMAT, NAME_HOME, NAME_RESOURCE, PREPARED};
 use super::locks::{LockKey, LockOwner, LockRequestResult, RowLockTable};
 use super::outbox::tables::QueueWriter;
 use super::snapshot::{Snapshot, failed};
-use super::{acceptances, copies, inbox, system_tables};
+use super::{acceptances, inbox, system_tables};
 use crate::resource::{Blocker, BranchContext, ResourceError, ResourceIdentity};
 
 /// The phase of an unfinished branch.
@@ -27,6 +27,16 @@ pub(super) enum RedbBranchPhase {
         context: BranchContext,
         prepared_at: UnixMillis,
     },
+}
+
+/// What a file's recorded path says about it.
+#[derive(Clone, Debug, Default)]
+pub(super) enum FileOrigin {
+    #[default]
+    Here,
+    /// Recorded only when the file is attached, because a tool may be inspecting a backup on another machine.
+    Moved,
+    CopyOf(String),
 }
 
 pub(super) type OpenDatabaseFn = Box<dyn Fn() -> Result<Database, ResourceError> + Send + Sync>;
@@ -50,7 +60,7 @@ pub(super) struct RedbState {
     active: BTreeSet<LockOwner>,
     pub(super) branches: BTreeMap<BranchId, RedbBranchPhase>,
     pub(super) identity: Option<ResourceIdentity>,
-    pub(super) origin: copies::FileOrigin,
+    pub(super) origin: FileOrigin,
     pub(super) watermark: UnixMillis,
     owner_count: u64,
 }
@@ -129,7 +139,7 @@ impl RedbState {
         acceptances::create_if_missing(&database, options)?;
         let mut state = Self {
             identity: Some(identity),
-            origin: copies::FileOrigin::load(&database, options)?,
+            origin: FileOrigin::load(&database, options)?,
             watermark: snapshot.read_watermark()?,
             // Keep counting across a reopen, so that old owners are never mistaken for new ones.
             owner_count,
@@ -288,6 +298,40 @@ impl RedbState {
     pub(super) fn lock_counts(&self) -> (usize, usize) {
         self.locks.counts()
     }
+}
+
+impl FileOrigin {
+    /// Reads the recorded path, or records it if the file is new.
+    fn load(database: &Database, options: &RedbOptions) -> Result<Self, AccessError> {
+        let Some(here) = options.home() else {
+            return Ok(Self::Here);
+        };
+        let Some(home) = database.begin_read()?.open_table(IDENTITY)?.get(NAME_HOME)? else {
+            let tx = options.begin_write(database)?;
+            tx.open_table(IDENTITY)?.insert(NAME_HOME, here.as_bytes())?;
+            tx.commit()?;
+            return Ok(Self::Here);
+        };
+        let home = String::from_utf8_lossy(home.value()).into_owned();
+        if home == here {
+            return Ok(Self::Here);
+        }
+        Ok(match file_id(&home) {
+            // A link may have been left at the previous path.
+            Ok(id) if file_id(&here).is_ok_and(|own| own != id) => Self::CopyOf(home),
+            _ => Self::Moved,
+        })
+    }
+}
+
+/// Returns a value that is equal for all links to a file.
+fn file_id(path: &str) -> std::io::Result<impl PartialEq + use<>> {
+    #[cfg(unix)]
+    use std::os::unix::fs::MetadataExt as _;
+    #[cfg(unix)]
+    return std::fs::metadata(path).map(|file| (file.dev(), file.ino()));
+    #[cfg(not(unix))]
+    std::fs::canonicalize(path)
 }
 
 /// Creates the tables and a random resource id.

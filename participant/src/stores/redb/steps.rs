@@ -7,14 +7,12 @@ use synod_participant_core::step::{Intent, StepId};
 use synod_proto::codec;
 use synod_proto::ids::{Gtid, UnixMillis};
 
-use super::format::{WriteIntent, read_row};
+use super::format::{INTENTS, WriteIntent, read_row};
 use super::snapshot::corrupt;
 use super::{RedbDatabase, RedbTransaction};
 use crate::outbox::store::MAX_OPEN_TRIES;
 use crate::resource::ResourceError;
 use crate::steps::store::StepStore;
-
-pub(super) const INTENTS: &str = "synod:step_intent";
 
 #[derive(Serialize, Deserialize)]
 struct IntentRow<'a> {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::format::{RESERVED_PREFIX, WriteIntent};
 use super::locks::{LockKey, LockOwner};
-use super::snapshot::{MAX_SCAN_ROWS, Row, Snapshot, prefix_range, to_u64, too_many_rows};
+use super::snapshot::{MAX_SCAN_ROWS, Row, Snapshot, check_scan_limit, prefix_range, to_u64};
 use super::{MAX_KEY_BYTES, MAX_TABLE_BYTES, MAX_VALUE_BYTES, RedbInner};
 use crate::resource::{BranchContext, ResourceError};
 
@@ -126,11 +126,7 @@ impl RedbTransaction {
         key: impl AsRef<[u8]>,
     ) -> Result<Option<Bytes>, ResourceError> {
         let key = self.lock(table, key.as_ref()).await?;
-        match &self.intents[&key] {
-            WriteIntent::Put(value) => Ok(Some(value.clone())),
-            WriteIntent::Delete => Ok(None),
-            WriteIntent::Lock => self.core().snapshot()?.get(table, &key.key),
-        }
+        self.get_locked(&key)
     }
 
     /// Inserts or overwrites a row.
@@ -229,11 +225,7 @@ impl RedbTransaction {
     /// Same as [`get`](Self::get). Also fails if more than [`MAX_SCAN_ROWS`] rows match.
     pub async fn scan(&mut self, table: &str, prefix: impl AsRef<[u8]>) -> Result<Vec<Row>, ResourceError> {
         let rows = self.scan_page(table, prefix, None, MAX_SCAN_ROWS + 1).await?;
-        if rows.len() > MAX_SCAN_ROWS {
-            Err(too_many_rows(table))
-        } else {
-            Ok(rows)
-        }
+        check_scan_limit(table, rows)
     }
 
     /// Like [`scan`](Self::scan), but returns up to `max_count` rows whose key sorts after `after`.
@@ -258,22 +250,12 @@ impl RedbTransaction {
             is_after_start && end.as_deref().is_none_or(|end| &key.key[..] < end)
         };
         let mut own = Vec::new();
-        let from_table = self.intents.range(
-            LockKey {
-                table: prefix.table.clone(),
-                key: Bytes::new(),
-            }..,
-        );
-        for (key, intent) in from_table
+        let from_table = self.intents.range(LockKey::new(table, &[])..);
+        for (key, _) in from_table
             .take_while(|(key, _)| key.table == prefix.table)
             .filter(|(key, _)| is_within(key))
         {
-            let value = match intent {
-                WriteIntent::Put(value) => Some(value.clone()),
-                WriteIntent::Delete => None,
-                WriteIntent::Lock => self.core().snapshot()?.get(table, &key.key)?,
-            };
-            own.push((key.key.clone(), value));
+            own.push((key.key.clone(), self.get_locked(key)?));
         }
         let snapshot = self.snapshot()?.clone();
         self.read_prefixes.insert(prefix.clone());
@@ -311,10 +293,7 @@ pub(super) fn lock_key(table: &str, key: &[u8]) -> Result<LockKey, ResourceError
             max_bytes: MAX_KEY_BYTES,
         });
     }
-    Ok(LockKey {
-        table: table.into(),
-        key: Bytes::copy_from_slice(key),
-    })
+    Ok(LockKey::new(table, key))
 }
 
 /// Merges committed rows with the transaction's own writes; both are sorted by key. A write replaces the

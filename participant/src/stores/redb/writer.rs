@@ -16,7 +16,7 @@ use ::redb::Database;
 use tokio::sync::oneshot;
 
 use super::format::AccessError;
-use super::rows::RedbWriteBatch;
+use super::rows::{RedbWriteBatch, WriteResult};
 use super::state::{RedbCore, RedbState};
 use crate::resource::ResourceError;
 
@@ -56,7 +56,7 @@ pub(super) struct ClosureJob<T, W, S> {
 impl<T, W, S> WriteJob for ClosureJob<T, W, S>
 where
     T: Send,
-    W: FnOnce(&mut RedbWriteBatch<'_>) -> Result<Result<T, ResourceError>, AccessError> + Send,
+    W: FnOnce(&mut RedbWriteBatch<'_>) -> WriteResult<T> + Send,
     S: FnOnce(&mut RedbState, &Result<T, ResourceError>) + Send,
 {
     fn byte_count(&self) -> usize {
