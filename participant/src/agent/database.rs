@@ -174,11 +174,16 @@ pub(super) struct SqlDatabase<S: Store> {
     resource: ResourceId,
     service: String,
     /// `None` without a coordinator.
-    attached: Option<(Attached<S>, Steps<S>)>,
+    attached: Option<Attachment<S>>,
     barrier: Barrier<S>,
     fingerprints: Arc<Fingerprints<S>>,
     listing: Arc<BranchListing>,
     _refreshing: AbortOnDropHandle<()>,
+}
+
+struct Attachment<S: Store> {
+    database: Attached<S>,
+    steps: Steps<S>,
 }
 
 /// The latest list of prepared branches, and when its query began. Votes that wait for one query share the next.
@@ -209,7 +214,7 @@ impl<S: Store> SqlDatabase<S> {
         if let Some(participant) = participant {
             let database = participant.attach_with(store.clone(), options).await?;
             let steps = Steps::builder(&database, service).open().await?;
-            attached = Some((database, steps));
+            attached = Some(Attachment { database, steps });
         }
         let (fingerprints, refreshing) = Fingerprints::start(store.clone());
         Ok(Self {
@@ -224,7 +229,7 @@ impl<S: Store> SqlDatabase<S> {
         })
     }
 
-    fn attached(&self) -> &(Attached<S>, Steps<S>) {
+    fn attached(&self) -> &Attachment<S> {
         self.attached
             .as_ref()
             .expect("there are no transactions without a coordinator")
@@ -331,7 +336,7 @@ impl<S: Store> AgentDatabase for SqlDatabase<S> {
 
     fn offer_branch(&self, txn: &TransactionHandle) -> Option<(Arc<ExternalBranch>, WorkGuard)> {
         let enlistment = Enlistment::new(self.fingerprints.recent()?, txn.scope().remaining());
-        let (context, work) = txn.offer_external(&self.attached().0)?;
+        let (context, work) = txn.offer_external(&self.attached().database)?;
         Some((ExternalBranch::new(txn, context, enlistment), work))
     }
 
@@ -341,7 +346,7 @@ impl<S: Store> AgentDatabase for SqlDatabase<S> {
         offered: Option<Arc<ExternalBranch>>,
         age: Option<Duration>,
     ) -> Result<Arc<ExternalBranch>, Error> {
-        let (database, _) = self.attached();
+        let database = &self.attached().database;
         self.fingerprints.mark_used();
         let start = |context: BranchContext, work| async move {
             let branch = match offered {
@@ -363,15 +368,15 @@ impl<S: Store> AgentDatabase for SqlDatabase<S> {
     }
 
     fn would_reject(&self, txn: &TransactionHandle) -> bool {
-        txn.would_reject(&self.attached().0)
+        txn.would_reject(&self.attached().database)
     }
 
     fn report_pool_wait(&self, txn: &TransactionHandle, holders: Vec<Gtid>, ttl: Duration) {
-        txn.report_pool_wait(&self.attached().0, holders, ttl);
+        txn.report_pool_wait(&self.attached().database, holders, ttl);
     }
 
     async fn add_marker(&self, txn: &TransactionHandle) -> Result<(), Error> {
-        txn.add_marker(&self.attached().0).await
+        txn.add_marker(&self.attached().database).await
     }
 
     async fn roll_back(&self, branch: &ExternalBranch) -> Result<(), ResourceError> {
@@ -390,7 +395,7 @@ impl<S: Store> AgentDatabase for SqlDatabase<S> {
         txn: &TransactionHandle,
         request: TryRequest,
     ) -> Result<(StepId, FinishTry), Error> {
-        self.attached().1.begin_external(txn, request).await
+        self.attached().steps.begin_external(txn, request).await
     }
 
     async fn plan_request(
@@ -423,18 +428,20 @@ impl<S: Store> AgentDatabase for SqlDatabase<S> {
     }
 
     async fn record(&self, delivery: &Delivery, options: TransactionOptions) -> Result<Recording, SendError> {
-        transactional::record(&self.attached().0, &self.service, delivery, options).await
+        transactional::record(&self.attached().database, &self.service, delivery, options).await
     }
 
     async fn await_applied(&self, applied: &Delivery) -> Result<(), SendError> {
         match &self.attached {
-            Some((database, _)) => transactional::await_applied(database, &self.service, applied).await,
+            Some(Attachment { database, .. }) => {
+                transactional::await_applied(database, &self.service, applied).await
+            }
             None => Ok(()),
         }
     }
 
     async fn await_completion(&self, gtid: Gtid) -> Result<(), SendError> {
-        transactional::await_completion(self.attached().0.participant(), gtid).await
+        transactional::await_completion(self.attached().database.participant(), gtid).await
     }
 
     fn on_published(&self, topic: &str) {
@@ -446,7 +453,7 @@ impl<S: Store> AgentDatabase for SqlDatabase<S> {
     }
 
     fn has_unfinished_branches(&self) -> bool {
-        self.attached.as_ref().is_some_and(|(database, _)| {
+        self.attached.as_ref().is_some_and(|Attachment { database, .. }| {
             let unfinished = database.participant().in_doubt();
             unfinished
                 .iter()

@@ -27,6 +27,7 @@ mod app_error;
 mod branch;
 mod connection;
 mod database;
+mod database_task;
 mod databases;
 mod duplicates;
 mod ending;
@@ -156,7 +157,7 @@ impl Agent {
     /// [`is_optional`](DatabaseSettings::is_optional), and is opened again if it has become unavailable. Any other gets no new
     /// work, and is closed once its prepared branches are finished.
     pub fn set_databases(&self, databases: Vec<DatabaseSettings>) {
-        databases::replace(&self.service, databases);
+        database_task::replace(&self.service, databases);
     }
 
     /// Returns the databases and their health, now and after each change.

@@ -242,7 +242,7 @@ pub(super) struct BarrierRequest {
     pub(super) database: Option<String>,
     #[cfg_attr(test, schemars(with = "String"))]
     pub(super) id: StepId,
-    #[cfg_attr(test, schemars(schema_with = "super::schema::phase"))]
+    #[cfg_attr(test, schemars(schema_with = "phase_schema"))]
     pub(super) phase: Phase,
     pub(super) input: String,
     pub(super) timeout_ms: Option<u64>,
@@ -269,4 +269,10 @@ pub(super) struct Subscribe {
     pub(super) batch: Option<bool>,
     /// The handler is the initiator of a global transaction.
     pub(super) transactional: Option<bool>,
+}
+
+/// The schema of [`Phase`], whose crate does not depend on `schemars`.
+#[cfg(test)]
+pub(super) fn phase_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    schemars::json_schema!({ "enum": [Phase::Try, Phase::Confirm, Phase::Cancel] })
 }

@@ -132,7 +132,7 @@ pub(super) enum JobDescription {
     Step {
         #[cfg_attr(test, schemars(with = "String"))]
         id: StepId,
-        #[cfg_attr(test, schemars(schema_with = "super::schema::phase"))]
+        #[cfg_attr(test, schemars(schema_with = "super::protocol::phase_schema"))]
         phase: Phase,
         /// The idempotency key of this phase.
         key: String,

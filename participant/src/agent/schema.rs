@@ -1,14 +1,13 @@
 //! Generates `participant/sdk/protocol.schema.json` from the types of the requests and replies. The SDK harness checks
 //! all traffic against that file. `INSTA_UPDATE=always ./tests/run protocol_schema` rewrites it.
 
+use schemars::JsonSchema as _;
 use schemars::generate::SchemaSettings;
-use schemars::{JsonSchema as _, Schema, SchemaGenerator, json_schema};
 use serde_json::{Map, Value, json};
 
 use super::failure::FailureReply;
 use super::protocol::{NumberedRequest, VERSION};
 use super::reply::{Reply, ScopeReport};
-use crate::steps::Phase;
 
 /// The variants of [`Reply`] with which each request can succeed.
 const REPLIES: [(&str, &[&str]); 23] = [
@@ -36,11 +35,6 @@ const REPLIES: [(&str, &[&str]); 23] = [
     ("output", &["EndScript"]),
     ("end", &["Committed", "Ticket", "BarrierDone", "Handler", "Empty"]),
 ];
-
-/// The schema of [`Phase`], whose crate does not depend on `schemars`.
-pub(super) fn phase(_: &mut SchemaGenerator) -> Schema {
-    json_schema!({ "enum": [Phase::Try, Phase::Confirm, Phase::Cancel] })
-}
 
 fn reference(name: &str) -> Value {
     json!({ "$ref": format!("#/$defs/{name}") })

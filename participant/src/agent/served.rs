@@ -15,7 +15,6 @@ use super::database::{AgentDatabase, Running};
 use super::failure::FailureReply;
 use super::protocol::Subject;
 use super::queue::{JobQueue, LINGER, StepSink};
-use super::service::Service;
 use super::topic::TopicHandler;
 use crate::error::BoxError;
 use crate::inbox::{ExternalHandler as _, Inbox};
@@ -49,8 +48,14 @@ pub(super) struct ServedDatabase {
 }
 
 impl ServedDatabase {
-    pub(super) fn new(service: &Service, database: Arc<dyn AgentDatabase>, relay: Running) -> Arc<Self> {
-        let metrics = match service.has_metrics.load(Ordering::Relaxed) {
+    pub(super) fn new(
+        service: &str,
+        database: Arc<dyn AgentDatabase>,
+        relay: Running,
+        has_metrics: bool,
+        closed: CancellationToken,
+    ) -> Arc<Self> {
+        let metrics = match has_metrics {
             true => *database.metrics(),
             false => MessageMetrics::combine(std::iter::empty::<&MessageMetrics>()),
         };
@@ -58,8 +63,8 @@ impl ServedDatabase {
             name: database.name(),
             metrics: std::sync::Mutex::new(metrics),
             database,
-            service: service.name.clone(),
-            closed: service.shutdown.child_token(),
+            service: service.to_owned(),
+            closed,
             relay: Mutex::new(Some(relay)),
             queues: Mutex::default(),
             has_source: AtomicBool::new(false),

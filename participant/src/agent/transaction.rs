@@ -358,13 +358,9 @@ impl<'a> Work<'a> {
             }
             // The scope's expiry interrupts only this request. The scope still ends with the application's `end`.
             let scope = self.txn.scope();
-            let reply = match client.attend(scope.run(self.handle(request))).await? {
-                Ok(Ok(Some(reply))) => Ok(reply),
-                Ok(Ok(None)) => {
-                    return Err(client.reject("this request is not valid in a transaction").await);
-                }
-                Ok(Err(failure)) => Err(failure),
-                Err(expired) => Err(expired.into()),
+            let handled = client.attend(scope.run(self.handle(request))).await?;
+            let Some(reply) = handled.unwrap_or_else(|expired| Err(expired.into())).transpose() else {
+                return Err(client.reject("this request is not valid in a transaction").await);
             };
             client.send(reply).await?;
         }

@@ -76,17 +76,18 @@ async fn begin(service: &Service, worker: &Worker, job: &Job) -> Result<Transact
     let (database, records) = (worker.queue.database.clone(), Arc::clone(&job.records));
     // If this stops waiting, the task's transaction is dropped, which aborts it.
     let recording = tokio::spawn(async move { database.record(&records[0], options).await });
-    let error = match timeout(RECORD_TIMEOUT, recording).await {
-        Ok(Ok(Ok(Recording::New(txn)))) => return Ok(txn),
-        Ok(Ok(Ok(Recording::Duplicate(_)))) => return Err(JobResult::Succeeded),
-        Ok(Ok(Err(error))) => error,
-        Ok(Err(panic)) => SendError::rejected(crate::panic::panic_message(panic)),
-        Err(_) => SendError::unavailable("cannot record the message yet; an earlier attempt may be in doubt"),
-    };
-    Err(JobResult::FailedInTransaction {
+    let failed = |error| JobResult::FailedInTransaction {
         error,
         may_have_run_step: false,
-    })
+    };
+    let too_slow = "cannot record the message yet; an earlier attempt may be in doubt";
+    let joined = timeout(RECORD_TIMEOUT, recording).await;
+    let joined = joined.map_err(|_| failed(SendError::unavailable(too_slow)))?;
+    let recorded = joined.map_err(|panic| failed(SendError::rejected(crate::panic::panic_message(panic))))?;
+    match recorded.map_err(failed)? {
+        Recording::New(txn) => Ok(txn),
+        Recording::Duplicate(_) => Err(JobResult::Succeeded),
+    }
 }
 
 fn classify(failure: &FailureReply, error: Option<&AppError>) -> SendError {
