@@ -144,11 +144,8 @@ impl<S> Layer<S> for TransactionLayer {
     type Service = TransactionService<S>;
 
     fn layer(&self, inner: S) -> TransactionService<S> {
-        TransactionService {
-            inner,
-            participant: self.participant.clone(),
-            routes: self.routes.clone(),
-        }
+        let layer = self.clone();
+        TransactionService { inner, layer }
     }
 }
 
@@ -156,8 +153,7 @@ impl<S> Layer<S> for TransactionLayer {
 #[derive(Clone, Debug)]
 pub struct TransactionService<S> {
     inner: S,
-    participant: Participant,
-    routes: JoiningRoutes,
+    layer: TransactionLayer,
 }
 
 impl<S> Service<Request> for TransactionService<S>
@@ -177,8 +173,8 @@ where
         let (mut parts, body) = request.into_parts();
         let pattern = parts.extensions.get::<MatchedPath>().cloned();
         let is_callee = parts.headers.contains_key(CONTEXT_HEADER);
-        let accepted = self.routes.accept(
-            &self.participant,
+        let accepted = self.layer.routes.accept(
+            &self.layer.participant,
             &mut parts,
             pattern.as_ref().map(MatchedPath::as_str),
         );

@@ -94,11 +94,8 @@ impl<S> Layer<S> for TransactionLayer {
     type Service = TransactionService<S>;
 
     fn layer(&self, inner: S) -> TransactionService<S> {
-        TransactionService {
-            inner,
-            participant: self.participant.clone(),
-            routes: self.routes.clone(),
-        }
+        let layer = self.clone();
+        TransactionService { inner, layer }
     }
 }
 
@@ -106,8 +103,7 @@ impl<S> Layer<S> for TransactionLayer {
 #[derive(Clone, Debug)]
 pub struct TransactionService<S> {
     inner: S,
-    participant: Participant,
-    routes: JoiningRoutes,
+    layer: TransactionLayer,
 }
 
 // Limited to tonic's request type, so that the layer does not compile on an HTTP router, where its rejections
@@ -152,10 +148,10 @@ impl<S> TransactionService<S> {
         B: Body<Data = Bytes> + Send + 'static,
     {
         let path = request.uri().path();
-        let route = self.routes.find(path, path, request.headers());
+        let TransactionLayer { participant, routes } = &self.layer;
+        let route = routes.find(path, path, request.headers());
         let accepted = route.and_then(|(route, mode)| {
-            self.participant
-                .accept_route(route, mode, request.method(), request.headers())
+            participant.accept_route(route, mode, request.method(), request.headers())
         });
         let call = match accepted {
             Ok(Some(call)) => call.with_name(request.uri().path()),

@@ -192,17 +192,15 @@ impl Producer {
             );
             let is_complete = reports.len() == part.len();
             for report in reports {
-                match timeout_at(deadline, report).await {
-                    Ok(Ok(Ok(stored))) if stored.offset >= 0 => stored_count += 1,
-                    Ok(_) => return Ok(stored_count),
-                    Err(_) => {
-                        // Its messages never expire. They are purged together when its last user has dropped it.
-                        lock(&self.client).take_if(|current| Arc::ptr_eq(current, &client));
-                        let reason = format!("cannot write to the Kafka topic `{topic}`: timed out");
-                        return Err(
-                            SendError::unavailable(self.last_error.explain(reason)).after(stored_count)
-                        );
-                    }
+                let Ok(report) = timeout_at(deadline, report).await else {
+                    // Its messages never expire. They are purged together when its last user has dropped it.
+                    lock(&self.client).take_if(|current| Arc::ptr_eq(current, &client));
+                    let reason = format!("cannot write to the Kafka topic `{topic}`: timed out");
+                    return Err(SendError::unavailable(self.last_error.explain(reason)).after(stored_count));
+                };
+                match report {
+                    Ok(Ok(stored)) if stored.offset >= 0 => stored_count += 1,
+                    _ => return Ok(stored_count),
                 }
             }
             if !is_complete {

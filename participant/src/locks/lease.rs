@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::error::unexpected;
 use super::requests::{REQUEST_TIMEOUT, change};
-use super::{LockAcquisition, LockError, LockLost};
+use super::{LockError, LockLost};
 use crate::random::random_id;
 use crate::session::{Participant, SessionHandle};
 
@@ -149,12 +149,6 @@ impl Participant {
 }
 
 impl Lease {
-    /// Creates a request for the named lock, exclusive by default. Await the request to acquire the lock. The
-    /// name must be 1 to 1024 bytes long.
-    pub fn lock(&self, name: impl Into<String>) -> LockAcquisition<'_> {
-        LockAcquisition::new(self, name.into())
-    }
-
     /// Returns whether the lease is still valid according to the local clock.
     #[must_use]
     pub fn is_alive(&self) -> bool {

@@ -38,15 +38,6 @@ pub struct LockAcquisition<'a> {
 }
 
 impl<'a> LockAcquisition<'a> {
-    pub(super) fn new(lease: &'a Lease, name: String) -> Self {
-        Self {
-            lease,
-            names: vec![name],
-            mode: LockMode::Exclusive,
-            value: None,
-        }
-    }
-
     /// Adds another lock to the request. All locks are acquired atomically, so such requests cannot deadlock
     /// each other. A request can have at most 16 names.
     pub fn and(mut self, name: impl Into<String>) -> Self {
@@ -244,6 +235,17 @@ impl Lock {
 }
 
 impl Lease {
+    /// Creates a request for the named lock, exclusive by default. Await the request to acquire the lock. The
+    /// name must be 1 to 1024 bytes long.
+    pub fn lock(&self, name: impl Into<String>) -> LockAcquisition<'_> {
+        LockAcquisition {
+            lease: self,
+            names: vec![name.into()],
+            mode: LockMode::Exclusive,
+            value: None,
+        }
+    }
+
     /// Campaigns in the election `name`, and completes when this process is elected.
     ///
     /// While this process is the lease holder, others can read `value`, such as its address, with

@@ -7,21 +7,9 @@
 //! there would serialize all commits, and a prepared transaction cannot have one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
-
-use super::store::OutboxTables;
-
-/// The pause after a process has passed hints on. It doubles for as long as more arrive during it, because a relay that keeps
-/// finding messages needs none.
-const MIN_PAUSE: Duration = Duration::from_millis(10);
-const MAX_PAUSE: Duration = Duration::from_millis(160);
-
-/// The pause after a failure, and the time after which sending has failed.
-const FAILURE_PAUSE: Duration = Duration::from_secs(2);
 
 /// Maximum number of topics whose hints are passed on together. Further ones are dropped.
 const MAX_OUTGOING_TOPICS: usize = 256;
@@ -61,8 +49,8 @@ impl Hints {
         self.state().local_topics = topics;
     }
 
-    /// Notes a hint for other processes. Returns whether the caller must start [`send_outgoing`].
-    fn add_outgoing(&self, topic: &str) -> bool {
+    /// Notes a hint for other processes. Returns whether the caller must start a task that sends them.
+    pub(super) fn add_outgoing(&self, topic: &str) -> bool {
         let mut state = self.state();
         let is_covered = state.local_topics.contains(topic) || state.outgoing.contains(topic);
         if is_covered || state.outgoing.len() == MAX_OUTGOING_TOPICS {
@@ -72,7 +60,7 @@ impl Hints {
         !std::mem::replace(&mut state.is_sending, true)
     }
 
-    fn take_outgoing(&self) -> Option<Vec<String>> {
+    pub(super) fn take_outgoing(&self) -> Option<Vec<String>> {
         let mut state = self.state();
         let topics = Vec::from_iter(std::mem::take(&mut state.outgoing));
         state.is_sending = !topics.is_empty();
@@ -81,29 +69,5 @@ impl Hints {
 
     fn state(&self) -> MutexGuard<'_, HintState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Wakes the relays of a topic, wherever they run. Never waits.
-pub(crate) fn on_published(tables: &Arc<dyn OutboxTables>, topic: &str) {
-    let hints = tables.hints();
-    hints.wake(topic);
-    if tables.hint_channel().is_some() && hints.add_outgoing(topic) {
-        tokio::spawn(send_outgoing(tables.clone()));
-    }
-}
-
-async fn send_outgoing(tables: Arc<dyn OutboxTables>) {
-    let channel = tables.hint_channel().expect("there are other processes");
-    let mut pause = MIN_PAUSE;
-    while let Some(topics) = tables.hints().take_outgoing() {
-        match timeout(FAILURE_PAUSE, channel.send(&topics)).await {
-            Ok(Ok(())) => sleep(pause).await,
-            failure => {
-                tracing::debug!(?failure, "cannot wake the relays of other processes");
-                sleep(FAILURE_PAUSE).await;
-            }
-        }
-        pause = MAX_PAUSE.min(2 * pause);
     }
 }

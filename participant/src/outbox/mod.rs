@@ -126,11 +126,11 @@ pub use consumer::Consumer;
 pub(crate) use consumer::DEFAULT_TIMEOUT;
 pub(crate) use consumer::declared_queue;
 pub use error::OutboxError;
-pub(crate) use hints::on_published;
 pub use message::Message;
 pub(crate) use message::{DueTime, check_name};
 #[cfg(feature = "testing")]
 pub(crate) use publish::new_message_id;
+pub(crate) use publish::on_published;
 pub(crate) use publish::publish;
 #[cfg(any(feature = "sea-orm", feature = "tokio-postgres"))]
 pub(crate) use publish::publish_with;

@@ -1,14 +1,26 @@
-//! Writes messages in the application's transaction.
+//! Writes messages in the application's transaction, and sends the [hints](super::hints) for their topics.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{Gtid, MessageId};
+use tokio::time::{sleep, timeout};
 
-use super::{Message, OutboxStore, PublishError, on_published};
+use super::store::OutboxTables;
+use super::{Message, OutboxStore, PublishError};
 use crate::resource::Connection;
 use crate::trace::{self, PendingSpan, spans};
 use crate::transaction::BranchTransaction;
+
+/// The pause after a process has passed hints on. It doubles for as long as more arrive during it, because a relay that keeps
+/// finding messages needs none.
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+const MAX_PAUSE: Duration = Duration::from_millis(160);
+
+/// The pause after a failure, and the time after which sending has failed.
+const FAILURE_PAUSE: Duration = Duration::from_secs(2);
 
 impl<S: OutboxStore> BranchTransaction<S> {
     /// Like [`Outbox::publish`](super::Outbox::publish), on the outbox of this branch's database. Use it in a
@@ -82,4 +94,28 @@ pub(crate) fn new_message_id() -> MessageId {
     let mut random = [0; 10];
     crate::random::fill_random(&mut random);
     MessageId(Gtid::new(WallClock::system().now(), random).to_bytes())
+}
+
+/// Wakes the relays of a topic, wherever they run. Never waits.
+pub(crate) fn on_published(tables: &Arc<dyn OutboxTables>, topic: &str) {
+    let hints = tables.hints();
+    hints.wake(topic);
+    if tables.hint_channel().is_some() && hints.add_outgoing(topic) {
+        tokio::spawn(send_outgoing(tables.clone()));
+    }
+}
+
+async fn send_outgoing(tables: Arc<dyn OutboxTables>) {
+    let channel = tables.hint_channel().expect("there are other processes");
+    let mut pause = MIN_PAUSE;
+    while let Some(topics) = tables.hints().take_outgoing() {
+        match timeout(FAILURE_PAUSE, channel.send(&topics)).await {
+            Ok(Ok(())) => sleep(pause).await,
+            failure => {
+                tracing::debug!(?failure, "cannot wake the relays of other processes");
+                sleep(FAILURE_PAUSE).await;
+            }
+        }
+        pause = MAX_PAUSE.min(2 * pause);
+    }
 }

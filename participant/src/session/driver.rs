@@ -1,6 +1,5 @@
 //! The session driver: the task that owns the stream and the clock, steps the core and executes its effects.
 
-use super::handle::SessionOptions;
 use super::logging::NoticeLog;
 use super::state::SharedSessionState;
 use super::store_calls::StoreCalls;
@@ -14,6 +13,7 @@ use synod_participant_core::session::{
     SessionNotice, UnfinishedBranch,
 };
 use synod_proto::database::Database;
+use synod_proto::environment::WallClock;
 use synod_proto::ids::{BranchId, ClusterId, ResourceId};
 use synod_proto::net::Connector;
 use synod_proto::session::Rejection;
@@ -33,6 +33,20 @@ const FINISH_GRACE: Duration = Duration::from_secs(5);
 
 /// Time that a shutdown waits for the last acknowledgements to be sent.
 const FLUSH_GRACE: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug)]
+pub(crate) struct SessionOptions {
+    /// Time from the session's start during which an attachment waits for the first leader.
+    pub(crate) startup_grace: Duration,
+    /// Time that a proposal waits for a response before its outcome is in doubt.
+    pub(crate) outcome_timeout: Duration,
+    /// Time that a shutdown waits for branches and proposals.
+    pub(crate) shutdown_timeout: Duration,
+    pub(crate) clock: WallClock,
+    pub(crate) connector: Connector,
+    /// Time that a shared branch waits for the next call or the commit.
+    pub(crate) shared_branch_idle_timeout: Duration,
+}
 
 /// A command from a handle to the driver.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 
 use super::attachments::{AttachOptions, AttachmentOwner};
 use super::completions::Completions;
-use super::driver::{self, SessionCommand};
+use super::driver::{self, SessionCommand, SessionOptions};
 use super::recorder::{MetricsRecorder, Timer};
 use super::resource::ErasedResource;
 use super::retry_budget::RetryBudget;
@@ -24,12 +24,10 @@ use synod_participant_core::session::{
 use synod_participant_core::transaction::{AbortSubmission, CommitSubmission};
 use synod_proto::database::Database;
 use synod_proto::deadlock::{ClaimReport, WaitReport};
-use synod_proto::environment::WallClock;
 use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::locks::{LockServiceRequest, LockServiceResponse};
-use synod_proto::net::Connector;
 use synod_proto::session::{Decision, Progress, Rejection, TransactionStatus};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -49,20 +47,6 @@ pub(crate) const MAX_WAITING_HOOK_CALLS: u32 = 256;
 
 /// Time for which a shutdown waits for after-commit hooks, once their branches are finished.
 const HOOK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-
-#[derive(Clone, Debug)]
-pub(crate) struct SessionOptions {
-    /// Time from the session's start during which an attachment waits for the first leader.
-    pub(crate) startup_grace: Duration,
-    /// Time that a proposal waits for a response before its outcome is in doubt.
-    pub(crate) outcome_timeout: Duration,
-    /// Time that a shutdown waits for branches and proposals.
-    pub(crate) shutdown_timeout: Duration,
-    pub(crate) clock: WallClock,
-    pub(crate) connector: Connector,
-    /// Time that a shared branch waits for the next call or the commit.
-    pub(crate) shared_branch_idle_timeout: Duration,
-}
 
 /// Handle to the coordinator session. Cheap to clone. The session ends on [`shutdown`](Self::shutdown) or
 /// when the last handle is dropped.
@@ -379,12 +363,12 @@ impl SessionHandle {
         if self.ready(grace).await.is_err() {
             return Ok(id);
         }
-        match tokio::time::timeout(ATTACH_TIMEOUT, attached).await {
-            Ok(Ok(Err(rejection))) => Err(AttachError::Rejected(rejection.to_string())),
-            Ok(Err(_ended)) => Err(AttachError::Rejected(RequestError::Closed.to_string())),
-            // On timeout, the attachment continues in the background.
-            Ok(Ok(Ok(()))) | Err(_) => Ok(id),
+        // On timeout, the attachment continues in the background.
+        if let Ok(received) = tokio::time::timeout(ATTACH_TIMEOUT, attached).await {
+            let reply = received.map_err(|_ended| AttachError::Rejected(RequestError::Closed.to_string()))?;
+            reply.map_err(|rejection| AttachError::Rejected(rejection.to_string()))?;
         }
+        Ok(id)
     }
 
     /// No lock is held while two databases are compared, because an unreachable one would delay all the others.

@@ -41,7 +41,7 @@ mod waiters;
 pub(crate) use attachments::AttachOptions;
 #[cfg(feature = "agent")]
 pub(crate) use attachments::AttachmentOwner;
-pub(crate) use handle::{MAX_WAITING_HOOK_CALLS, SessionHandle, SessionOptions, WorkGuard};
+pub(crate) use handle::{MAX_WAITING_HOOK_CALLS, SessionHandle, WorkGuard};
 #[cfg(feature = "testing")]
 pub(crate) use next_commit::{CommitFault, NextCommit};
 pub use participant::{Participant, ParticipantBuilder};

@@ -12,7 +12,8 @@ use synod_proto::ids::{BranchId, Gtid, ResourceId, UnixMillis};
 use synod_proto::net::Connector;
 use synod_proto::session::TransactionStatus;
 
-use super::{SessionHandle, SessionOptions};
+use super::SessionHandle;
+use super::driver::SessionOptions;
 use crate::error::{ConnectError, OutcomeError};
 #[cfg(feature = "tls")]
 use crate::tls::Tls;

@@ -14,7 +14,8 @@ use tracing::Instrument as _;
 use super::SavepointTracker;
 use super::admission::BranchReservation;
 use super::pending::PendingBranch;
-use super::scope::{IdleBranch, NOT_ENDED};
+use super::report::NOT_ENDED;
+use super::scope::IdleBranch;
 use super::shared_branch::{self, SharedBranchLoan};
 use super::{Attached, Error, Scope};
 use crate::resource::{

@@ -10,11 +10,11 @@ use synod_proto::session::Rejection;
 use synod_proto::session::{AbortCause, AbortKind, Decision};
 use tokio::time::Instant;
 
-use super::committed::{Committed, commit_result};
-use super::in_doubt::InDoubt;
+use super::committed::Committed;
 #[cfg(feature = "testing")]
 use super::in_doubt::LOST_BY_TEST;
-use super::outcome::{TransactionOutcome, outcome_of};
+use super::in_doubt::{InDoubt, commit_result, outcome_of};
+use super::outcome::TransactionOutcome;
 use super::prepare::PrepareBatch;
 use super::{Error, Scope};
 use crate::session::AttemptResult;

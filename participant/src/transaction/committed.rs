@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use synod_proto::ids::Gtid;
-use synod_proto::session::Decision;
 
-use super::Error;
 use crate::error::CompletionError;
 use crate::session::Participant;
 
@@ -62,25 +60,5 @@ impl Committed {
             .await_completion(self.gtid, self.branch_count, timeout)
             .await;
         completed.map_err(|error| pending(error.into()))
-    }
-}
-
-/// Converts the coordinator's decision into the result of a commit.
-pub(super) fn commit_result(committed: Committed, decision: Decision) -> Result<Committed, Error> {
-    let gtid = committed.gtid;
-    let unknown = |text: &str| Error::Unknown {
-        gtid,
-        message: text.to_owned(),
-    };
-    match decision {
-        Decision::Committed => Ok(committed),
-        Decision::Aborted(cause) => Err(Error::Aborted { gtid, cause }),
-        Decision::Mismatch => Err(Error::Mismatch { gtid }),
-        Decision::Expired => Err(unknown(
-            "the transaction has expired at the coordinator, which keeps outcomes for ten minutes. If \
-             it began only recently, this machine's clock is more than ten minutes behind the \
-             coordinator's, or the coordinator's clocks were ahead; see `synod status`",
-        )),
-        Decision::Done => Err(unknown("the coordinator sent an unexpected response")),
     }
 }

@@ -11,8 +11,8 @@ use synod_proto::session::{Decision, Rejection};
 use tokio::time::Instant;
 
 use super::Error;
-use super::committed::{Committed, commit_result};
-use super::outcome::{OutcomeCell, outcome_of};
+use super::committed::Committed;
+use super::outcome::{OutcomeCell, TransactionOutcome};
 use crate::error::ErrorClass;
 use crate::error::text::impl_debug_as_display;
 use crate::random::random_u64;
@@ -116,5 +116,35 @@ impl fmt::Display for InDoubt {
 impl std::error::Error for InDoubt {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         ErrorClass::MayHaveCommitted.as_source()
+    }
+}
+
+/// Converts the coordinator's decision into the result of a commit.
+pub(super) fn commit_result(committed: Committed, decision: Decision) -> Result<Committed, Error> {
+    let gtid = committed.gtid;
+    let unknown = |text: &str| Error::Unknown {
+        gtid,
+        message: text.to_owned(),
+    };
+    match decision {
+        Decision::Committed => Ok(committed),
+        Decision::Aborted(cause) => Err(Error::Aborted { gtid, cause }),
+        Decision::Mismatch => Err(Error::Mismatch { gtid }),
+        Decision::Expired => Err(unknown(
+            "the transaction has expired at the coordinator, which keeps outcomes for ten minutes. If \
+             it began only recently, this machine's clock is more than ten minutes behind the \
+             coordinator's, or the coordinator's clocks were ahead; see `synod status`",
+        )),
+        Decision::Done => Err(unknown("the coordinator sent an unexpected response")),
+    }
+}
+
+pub(super) fn outcome_of(gtid: Gtid, commit: &Result<Committed, Error>) -> TransactionOutcome {
+    match commit {
+        Ok(_) => TransactionOutcome::Committed,
+        Err(Error::InDoubt(_) | Error::Unknown { .. } | Error::Mismatch { .. }) => {
+            TransactionOutcome::InDoubt { gtid }
+        }
+        Err(_) => TransactionOutcome::Aborted,
     }
 }

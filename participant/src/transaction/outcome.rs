@@ -4,9 +4,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use synod_proto::ids::Gtid;
 
-use super::Error;
-use super::committed::Committed;
-
 /// What an initiator knows about a transaction whose work has ended. See
 /// [`TransactionHandle::outcome`](crate::TransactionHandle::outcome).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,15 +70,5 @@ impl RetryOutcome {
 impl Drop for RetryOutcome {
     fn drop(&mut self) {
         self.0.state().may_retry = false;
-    }
-}
-
-pub(super) fn outcome_of(gtid: Gtid, commit: &Result<Committed, Error>) -> TransactionOutcome {
-    match commit {
-        Ok(_) => TransactionOutcome::Committed,
-        Err(Error::InDoubt(_) | Error::Unknown { .. } | Error::Mismatch { .. }) => {
-            TransactionOutcome::InDoubt { gtid }
-        }
-        Err(_) => TransactionOutcome::Aborted,
     }
 }

@@ -12,7 +12,8 @@ use synod_proto::ids::{BranchId, CallId};
 
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 use super::SavepointTracker;
-use super::scope::{CALL_DROPPED, NOT_ENDED};
+use super::report::NOT_ENDED;
+use super::scope::CALL_DROPPED;
 use super::{Error, IdleBranch, Scope};
 
 /// The reservation of a database's guard. Dropping it is a vote to abort.

@@ -4,8 +4,8 @@ use synod_participant_core::transaction::{AbortSubmission, CommitRejection, Comm
 use synod_proto::command::Proposal;
 use synod_proto::session::{AbortCause, AbortKind, Decision};
 
-use super::report::EarlierAttempts;
-use super::scope::{CALL_DROPPED, NOT_ENDED, TRY_DROPPED};
+use super::report::{EarlierAttempts, NOT_ENDED};
+use super::scope::{CALL_DROPPED, TRY_DROPPED};
 use super::{Error, Scope};
 
 /// Abort reason of a transaction that the application has dropped.

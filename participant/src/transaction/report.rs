@@ -10,7 +10,9 @@ use synod_proto::ids::{CallId, Gtid, MessageId, ResourceId};
 use tokio::time::Instant;
 
 use super::redaction::{CallTarget, call_name, redact};
-use super::scope::NOT_ENDED;
+
+/// Rollback reason for a branch whose guard was dropped.
+pub(super) const NOT_ENDED: &str = "the local transaction was dropped without `end`";
 
 /// The error of a span that has not finished when the timeline is sent.
 const UNFINISHED: &str = "still running when the work ended";

@@ -37,9 +37,6 @@ use crate::trace::ScopeSpan;
 /// Rollback reason for a branch whose transaction was decided before the branch could prepare.
 pub(super) const ALREADY_DECIDED: &str = "the transaction was already decided without this branch";
 
-/// Rollback reason for a branch whose guard was dropped.
-pub(super) const NOT_ENDED: &str = "the local transaction was dropped without `end`";
-
 pub(super) const CALL_DROPPED: &str = "the call was dropped before its response arrived";
 pub(super) const TRY_DROPPED: &str = "the try was dropped before it completed";
 

@@ -16,7 +16,8 @@ use tracing::Instrument as _;
 
 use super::expiry::Expiry;
 use super::pending::PendingBranch;
-use super::scope::{ALREADY_DECIDED, NOT_ENDED};
+use super::report::NOT_ENDED;
+use super::scope::ALREADY_DECIDED;
 use super::{Attached, Error, Scope};
 use crate::error::text::error_message;
 use crate::random::random_u64;

@@ -10,8 +10,6 @@ use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::text::truncate_to;
 use synod_proto::v1;
 
-use super::uuid;
-
 /// The space for the names of routes in one header. They only explain an error, so they must not be what exceeds a
 /// proxy's limit.
 const MAX_TOTAL_ROUTE_BYTES: usize = 640;
@@ -111,4 +109,11 @@ fn limit_route_names(accesses: &mut [Access]) {
 
 fn differ_only_in_key(one: &Access, other: &Access) -> bool {
     (one.resource, one.kind, &one.route) == (other.resource, other.kind, &other.route)
+}
+
+pub(super) fn uuid(field: &str, bytes: &[u8]) -> Result<[u8; 16], String> {
+    let actual = bytes.len();
+    bytes
+        .try_into()
+        .map_err(|_| format!("`{field}` has {actual} bytes instead of 16"))
 }

@@ -89,7 +89,7 @@ pub(super) fn read_context(
 ) -> Result<Option<CallContext>, InvalidHeader> {
     read(headers, CONTEXT_HEADER, |wire: v1::CallContext| {
         let context = CallContext {
-            cluster_id: ClusterId(uuid("cluster_id", &wire.cluster_id)?),
+            cluster_id: ClusterId(accesses::uuid("cluster_id", &wire.cluster_id)?),
             gtid: gtid(&wire.gtid)?,
             call: CallId(wire.call),
             deadline: UnixMillis(wire.deadline_unix_ms),
@@ -269,15 +269,8 @@ fn convert<W, D: TryFrom<W, Error: ToString>>(wire: W) -> Result<D, String> {
     D::try_from(wire).map_err(|error| error.to_string())
 }
 
-fn uuid(field: &str, bytes: &[u8]) -> Result<[u8; 16], String> {
-    let actual = bytes.len();
-    bytes
-        .try_into()
-        .map_err(|_| format!("`{field}` has {actual} bytes instead of 16"))
-}
-
 fn gtid(bytes: &[u8]) -> Result<Gtid, String> {
-    Gtid::from_bytes(uuid("gtid", bytes)?).map_err(|_| "`gtid` is not a version 7 UUID".to_owned())
+    Gtid::from_bytes(accesses::uuid("gtid", bytes)?).map_err(|_| "`gtid` is not a version 7 UUID".to_owned())
 }
 
 #[cfg(test)]

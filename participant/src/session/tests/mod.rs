@@ -4,7 +4,8 @@
 mod fake;
 
 use super::attachments::AttachOptions;
-use super::handle::{SessionHandle, SessionOptions};
+use super::driver::SessionOptions;
+use super::handle::SessionHandle;
 use super::store_calls::BIND_RETRY_DELAY;
 use super::stream::RequestQueue;
 use crate::error::{AttachError, ConnectError};
