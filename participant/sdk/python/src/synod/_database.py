@@ -4,7 +4,6 @@ import abc
 import contextlib
 import re
 import threading
-import weakref
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Literal, NoReturn, cast
 
@@ -23,7 +22,9 @@ from ._context import (
     suspended,
     waiting_scope,
 )
+from ._drivers import install_guards
 from ._errors import MISTAKES, DeadlineExceededError, UsageError
+from ._guard import add_database, registered_databases
 from ._io import run
 from ._query_text import query_text
 from ._savepoints import Savepoint
@@ -241,9 +242,8 @@ class Database[B: Branch]:
         self.name = name
         self.is_async = is_async
         self.__slots = None if max_connections is None else Slots(max_connections)
-        with _registry_lock:
-            _registry.add(self)
-        _install_guards()
+        add_database(self)
+        install_guards()
 
     async def enlist(self, connect: Callable[[float], Awaitable[B]], *, has_connection: bool = False) -> B:
         """Return the current scope's branch. The first call creates it with `connect(timeout)`.
@@ -353,22 +353,6 @@ class Database[B: Branch]:
     def suspend(self) -> contextlib.AbstractContextManager[None]:
         """Override this if the library binds a connection to the thread, to bind another one during `outside`."""
         return contextlib.nullcontext()
-
-
-_registry: weakref.WeakSet[Database[Any]] = weakref.WeakSet()
-_registry_lock = threading.Lock()
-
-
-def registered_databases() -> list[Database[Any]]:
-    with _registry_lock:
-        return list(_registry)
-
-
-def _install_guards() -> None:
-    # The guards depend on this module.
-    from ._drivers import install_guards
-
-    install_guards()
 
 
 @block_only

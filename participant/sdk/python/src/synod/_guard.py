@@ -4,21 +4,37 @@
 may run one. All other statements go on to `_local_transactions`.
 """
 
+import threading
 import weakref
 from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any
 
 from ._context import INHERITANCE_REMEDY, Membership, is_managing_branch, membership
-from ._database import Branch, registered_databases
 from ._errors import MISTAKES, UsageError
 from ._local_transactions import Driver, record_statement
 from ._loops import is_in_background_loop
 from ._sql import classify, may_write
 
+if TYPE_CHECKING:
+    from ._database import Branch, Database
+
+_registry: weakref.WeakSet[Database[Any]] = weakref.WeakSet()
+_registry_lock = threading.Lock()
 _branches: weakref.WeakKeyDictionary[object, weakref.ref[Branch]] = weakref.WeakKeyDictionary()
 _local_databases: set[str] = set()
 
 # The branch whose `begin` or begin script is running.
 beginning_branch: ContextVar[Branch | None] = ContextVar("synod_beginning_branch", default=None)
+
+
+def add_database(database: Database[Any]) -> None:
+    with _registry_lock:
+        _registry.add(database)
+
+
+def registered_databases() -> list[Database[Any]]:
+    with _registry_lock:
+        return list(_registry)
 
 
 def declare_local(database: str) -> None:

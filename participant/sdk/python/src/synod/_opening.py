@@ -2,10 +2,9 @@
 
 import functools
 
-from ._database import registered_databases
 from ._drivers import install_guards
 from ._errors import MISTAKES, UsageError
-from ._guard import is_local, open_branch_on
+from ._guard import is_local, open_branch_on, registered_databases
 from ._io import Asyncio, Runtime
 from ._local_transactions import LocalTransaction, transactions_around_caller
 from ._stand_in import stand_in

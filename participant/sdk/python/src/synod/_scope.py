@@ -10,7 +10,7 @@ from typing import Any, Literal, NoReturn
 
 from ._agent import TIMEOUT, Agent, AgentLostError, Reply, ScopeChannel, to_milliseconds
 from ._context import Membership, membership, setting, suspended
-from ._database import Branch, Database, Hook, outside, registered_databases
+from ._database import Branch, Database, Hook, outside
 from ._ending import Ending
 from ._enlistment import Enlistment, logger
 from ._errors import (
@@ -23,6 +23,7 @@ from ._errors import (
     not_in_transaction,
     quote,
 )
+from ._guard import registered_databases
 from ._hooks import waiting_calls
 from ._io import Asyncio
 from ._lazy_channel import LazyChannel

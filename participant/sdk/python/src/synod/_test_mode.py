@@ -5,8 +5,8 @@ from typing import Any, ClassVar, Self, Unpack, cast, overload
 
 from ._agent import to_milliseconds
 from ._client import AsyncClient, Client
-from ._database import registered_databases
 from ._errors import UsageError, from_reply
+from ._guard import registered_databases
 from ._io import run
 from ._publish import OutgoingMessage, PublishOptions, options_of
 from ._stand_in import stand_in, stand_ins
