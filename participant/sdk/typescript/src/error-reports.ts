@@ -28,6 +28,19 @@ const prismaPreamble = /\s*Invalid `.*` invocation/;
 /** Limits the memory of a scope whose work ignores many errors. */
 const maxRemembered = 64;
 
+/** An error in a request to the agent, such as the field `error` of `end`. */
+export interface ReportedError {
+  message: string;
+  code?: string;
+  retryable?: boolean;
+  overloaded?: boolean;
+  permanent?: boolean;
+  misuse?: boolean;
+  in_doubt?: boolean;
+  unsent?: boolean;
+  enlist_timeout_ms?: number;
+}
+
 /** The errors of a scope's statements, whose text the application may copy into its own. */
 export class ErrorReporter {
   /** The latest first. */

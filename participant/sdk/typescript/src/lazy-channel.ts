@@ -6,6 +6,7 @@
 import { randomUUIDv7 } from 'node:crypto';
 import { type Agent, Channel, outageLimitMs, type Request, repeat, timeoutMs } from './agent.ts';
 import type { Engine } from './database.ts';
+import type { ReportedError } from './error-reports.ts';
 import type { Failure } from './errors.ts';
 import { readOnlyScripts } from './read-only-scripts.ts';
 
@@ -15,16 +16,7 @@ const deadlineMs = 30_000;
 /** How soon a waiter for a pool tries again to reach the agent. */
 const reportDelayMs = 250;
 
-/** The field `error` of `end`. */
-interface WorkError {
-  message: string;
-  code?: string;
-  retryable?: boolean;
-  overloaded?: boolean;
-  enlist_timeout_ms?: number;
-}
-
-function isLockTimeout({ code }: WorkError): boolean {
+function isLockTimeout({ code }: ReportedError): boolean {
   return code === '55P03' || code === '1205';
 }
 
@@ -105,7 +97,7 @@ export class LazyChannel extends Channel {
         await this.#open(0).catch(() => {});
         return { delay_ms: reportDelayMs };
       case 'end': {
-        const error = request.error as WorkError | undefined;
+        const error = request.error as ReportedError | undefined;
         // Only the agent can tell whether any other error of a database is temporary.
         if (error?.code && !isLockTimeout(error) && !this.#hasExpired) await this.#open(0).catch(() => {});
         return { ...this.#replyToEnd(error), ran_step: false };
@@ -116,7 +108,7 @@ export class LazyChannel extends Channel {
     }
   }
 
-  #replyToEnd(error: WorkError | undefined): Failure | { visible: true } {
+  #replyToEnd(error: ReportedError | undefined): Failure | { visible: true } {
     const precedesWork = error?.enlist_timeout_ms !== undefined;
     if (this.#hasExpired && !precedesWork) {
       const message = 'the deadline expired before the work finished';

@@ -3,7 +3,7 @@
 import { randomUUID } from 'node:crypto';
 import { type Agent, Channel, type Request } from './agent.ts';
 import type { Phase } from './client.ts';
-import { ErrorReporter } from './error-reports.ts';
+import { ErrorReporter, type ReportedError } from './error-reports.ts';
 import { AgentLostError, type Failure } from './errors.ts';
 import { votesHeader } from './fetch.ts';
 import type { Undone } from './savepoints.ts';
@@ -46,17 +46,6 @@ interface Fields {
   output?: string;
   error?: ReportedError;
   undone?: Undone;
-}
-
-interface ReportedError {
-  message: string;
-  code?: string;
-  retryable?: boolean;
-  overloaded?: boolean;
-  permanent?: boolean;
-  misuse?: boolean;
-  in_doubt?: boolean;
-  unsent?: boolean;
 }
 
 export interface TriedStep {
