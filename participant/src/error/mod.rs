@@ -29,7 +29,7 @@ pub use barrier::BarrierError;
 pub use class::{AsError, http_status, is_retryable};
 pub(crate) use class::{ErrorClass, StepMayHaveRun, is_retryable_http_status};
 pub use publish::PublishError;
-pub use resource::{ResourceError, RetryAdvice};
+pub use resource::ResourceError;
 
 impl_debug_as_display!(
     ConnectError,
@@ -41,6 +41,20 @@ impl_debug_as_display!(
 
 /// A type-erased error. `?` converts any error type into it.
 pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
+
+/// Advice on whether and how to retry after a [`ResourceError`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RetryAdvice {
+    /// Retry the same call with backoff.
+    RetryCall,
+    /// Roll back, which votes to abort, and retry the work in a *new* transaction.
+    RetryTransaction,
+    /// Reopen the store or restart the process, then retry the call.
+    Reopen,
+    /// Retrying will not help. Fix the application or its configuration.
+    Permanent,
+}
 
 /// Error returned by [`ParticipantBuilder::connect`](crate::ParticipantBuilder::connect).
 #[derive(thiserror::Error)]

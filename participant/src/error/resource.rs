@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use synod_proto::ids::{BranchId, ClusterId, UnixMillis};
 
-use super::ErrorClass;
 use super::text::{error_message, impl_debug_as_display};
+use super::{ErrorClass, RetryAdvice};
 
 impl_debug_as_display!(ResourceError);
 
@@ -145,20 +145,6 @@ pub enum ResourceError {
     Failed(Arc<dyn Error + Send + Sync>),
     /// The store was closed. Either the process is shutting down or this is a bug.
     Closed,
-}
-
-/// Advice on whether and how to retry after a [`ResourceError`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum RetryAdvice {
-    /// Retry the same call with backoff.
-    RetryCall,
-    /// Roll back, which votes to abort, and retry the work in a *new* transaction.
-    RetryTransaction,
-    /// Reopen the store or restart the process, then retry the call.
-    Reopen,
-    /// Retrying will not help. Fix the application or its configuration.
-    Permanent,
 }
 
 impl fmt::Display for ResourceError {
@@ -302,5 +288,30 @@ impl ResourceError {
             return Ok(Self::Driver { retry_advice, source });
         }
         Err(source)
+    }
+}
+
+/// Only an error of the connection or the pool is an outage, after which the statement's effect is unknown.
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+impl From<sqlx::Error> for ResourceError {
+    fn from(error: sqlx::Error) -> Self {
+        match error {
+            // For example, the URL requires TLS but sqlx was built without it.
+            sqlx::Error::Configuration(cause) | sqlx::Error::Tls(cause) => {
+                Self::Invalid(format!("cannot connect with the given configuration: {cause}"))
+            }
+            sqlx::Error::Io(_)
+            | sqlx::Error::Protocol(_)
+            | sqlx::Error::WorkerCrashed
+            | sqlx::Error::PoolTimedOut
+            | sqlx::Error::PoolClosed => Self::Unavailable(
+                super::text::explain_certificate(&error.to_string()).map_or_else(|| error.into(), Into::into),
+            ),
+            // The server rejected the statement, or its result is not what the caller expects, as with `RowNotFound`.
+            error => Self::Driver {
+                retry_advice: super::sql::retry_advice(&error).unwrap_or(RetryAdvice::Permanent),
+                source: error.into(),
+            },
+        }
     }
 }

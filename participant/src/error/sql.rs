@@ -5,8 +5,7 @@ use std::error::Error;
 use sqlx::error::DatabaseError;
 
 use super::codes::{TransientCause, transient_cause};
-use super::text::{DATABASE_ERROR, DATABASE_ERROR_CODE, database_label, explain_certificate};
-use super::{ResourceError, RetryAdvice, chain};
+use super::{RetryAdvice, chain};
 
 /// Returns the retry advice for a database or connection error from sqlx, and `None` for other errors.
 pub(crate) fn retry_advice(error: &sqlx::Error) -> Option<RetryAdvice> {
@@ -30,7 +29,7 @@ pub(crate) fn read_cause<T>(error: &(dyn Error + 'static), read: impl Fn(&sqlx::
 }
 
 /// Applies `read` to an error of a database library, and ignores the error's sources.
-fn read_one<T>(error: &(dyn Error + 'static), read: impl Fn(&sqlx::Error) -> T) -> Option<T> {
+pub(super) fn read_one<T>(error: &(dyn Error + 'static), read: impl Fn(&sqlx::Error) -> T) -> Option<T> {
     #[cfg(feature = "sea-orm")]
     if let Some(error) = super::driver::hidden_by_sea_orm(error) {
         return Some(read(error));
@@ -48,29 +47,8 @@ pub(super) fn is_transient(error: &(dyn Error + 'static)) -> Option<bool> {
     read_one(error, is_retryable).or_else(|| Some(is_transient_at_server(as_server_error(error)?)))
 }
 
-fn as_server_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a dyn DatabaseError> {
+pub(super) fn as_server_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a dyn DatabaseError> {
     Some(&**error.downcast_ref::<Box<dyn DatabaseError>>()?)
-}
-
-/// Puts a label before the message of the database's error in `text`, which describes `error`, if that has such a cause.
-pub(super) fn label_database_message(text: String, error: &(dyn Error + 'static)) -> String {
-    if text.contains(DATABASE_ERROR_CODE) {
-        return text;
-    }
-    let labelled = |cause: &dyn DatabaseError| {
-        let label = database_label(&server_code(cause), cause.table(), cause.constraint());
-        match text.contains(DATABASE_ERROR) {
-            true => text.replacen(DATABASE_ERROR, &label, 1),
-            false => text.replacen(cause.message(), &format!("{label}{}", cause.message()), 1),
-        }
-    };
-    let found = chain(error).find_map(|cause| {
-        let of_library = read_one(cause, |cause| cause.as_database_error().map(labelled));
-        of_library
-            .flatten()
-            .or_else(|| as_server_error(cause).map(labelled))
-    });
-    found.unwrap_or(text)
 }
 
 /// Returns PostgreSQL's SQLSTATE, or MySQL's error number.
@@ -153,28 +131,4 @@ pub(crate) fn is_conflict(error: &sqlx::Error) -> bool {
     };
     // MariaDB's snapshot isolation reports its conflicts with a general SQLSTATE.
     ["1020", "1213"].contains(&&*server_code(error)) || error.code().as_deref() == Some("40001")
-}
-
-/// Only an error of the connection or the pool is an outage, after which the statement's effect is unknown.
-impl From<sqlx::Error> for ResourceError {
-    fn from(error: sqlx::Error) -> Self {
-        match error {
-            // For example, the URL requires TLS but sqlx was built without it.
-            sqlx::Error::Configuration(cause) | sqlx::Error::Tls(cause) => {
-                Self::Invalid(format!("cannot connect with the given configuration: {cause}"))
-            }
-            sqlx::Error::Io(_)
-            | sqlx::Error::Protocol(_)
-            | sqlx::Error::WorkerCrashed
-            | sqlx::Error::PoolTimedOut
-            | sqlx::Error::PoolClosed => Self::Unavailable(
-                explain_certificate(&error.to_string()).map_or_else(|| error.into(), Into::into),
-            ),
-            // The server rejected the statement, or its result is not what the caller expects, as with `RowNotFound`.
-            error => Self::Driver {
-                retry_advice: retry_advice(&error).unwrap_or(RetryAdvice::Permanent),
-                source: error.into(),
-            },
-        }
-    }
 }

@@ -19,8 +19,32 @@ pub(crate) const DATABASE_ERROR_CODE: &str = "[code ";
 pub(crate) fn error_message(error: &(dyn Error + 'static)) -> String {
     let text = with_causes(own_message(error), error);
     #[cfg(any(feature = "postgres", feature = "mysql"))]
-    let text = super::sql::label_database_message(text, error);
+    let text = label_database_message(text, error);
     truncate_text(text)
+}
+
+/// Puts a label before the message of the database's error in `text`, which describes `error`, if that has such a cause.
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+fn label_database_message(text: String, error: &(dyn Error + 'static)) -> String {
+    use super::sql::{as_server_error, read_one, server_code};
+
+    if text.contains(DATABASE_ERROR_CODE) {
+        return text;
+    }
+    let labelled = |cause: &dyn sqlx::error::DatabaseError| {
+        let label = database_label(&server_code(cause), cause.table(), cause.constraint());
+        match text.contains(DATABASE_ERROR) {
+            true => text.replacen(DATABASE_ERROR, &label, 1),
+            false => text.replacen(cause.message(), &format!("{label}{}", cause.message()), 1),
+        }
+    };
+    let found = chain(error).find_map(|cause| {
+        let of_library = read_one(cause, |cause| cause.as_database_error().map(labelled));
+        of_library
+            .flatten()
+            .or_else(|| as_server_error(cause).map(labelled))
+    });
+    found.unwrap_or(text)
 }
 
 /// Returns the label that precedes a database's message.
