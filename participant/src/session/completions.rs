@@ -3,8 +3,6 @@
 //! An initiator normally waits for that itself, so the process already knows it of its own transactions. The requests for the
 //! others share the batches of the session's stream.
 
-use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use synod_participant_core::relay::{CompletionQuery, Incomplete, MAX_COMPLETION_DELAY};
@@ -12,54 +10,13 @@ use synod_participant_core::session::{RequestError, proves_completion};
 use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{Gtid, ResourceId};
 use synod_proto::session::{BranchStatus, CompletionStatus, TransactionStatus};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use super::handle::{SessionHandle, WeakSessionHandle};
-use super::poison::unpoisoned;
 use crate::resource::{CoordinatorLink, LinkedSession};
 
 /// How long a relay's check waits for a completion, and then for the names of the missing databases.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// Maximum number of transactions whose completion the process remembers.
-const MAX_KNOWN_COUNT: usize = 8192;
-
-/// The limits for all relays of the process, which leave most of the session's requests to commits.
-const MAX_CONCURRENT_CHECKS: usize = 2048;
-const MAX_CONCURRENT_WATCHES: usize = 1024;
-
-pub(super) struct Completions {
-    /// The latest transactions that the process has waited for. A token is cancelled when its transaction is complete.
-    known: Mutex<BTreeMap<Gtid, CancellationToken>>,
-    checks: Semaphore,
-    watches: Semaphore,
-}
-
-impl Default for Completions {
-    fn default() -> Self {
-        Self {
-            known: Mutex::default(),
-            checks: Semaphore::new(MAX_CONCURRENT_CHECKS),
-            watches: Semaphore::new(MAX_CONCURRENT_WATCHES),
-        }
-    }
-}
-
-impl Completions {
-    fn known(&self) -> MutexGuard<'_, BTreeMap<Gtid, CancellationToken>> {
-        unpoisoned(self.known.lock())
-    }
-
-    fn register(&self, gtid: Gtid) -> CancellationToken {
-        let mut known = self.known();
-        if known.len() >= MAX_KNOWN_COUNT {
-            known.pop_first();
-        }
-        known.entry(gtid).or_default().clone()
-    }
-}
 
 impl SessionHandle {
     /// Returns the link for a database's relays. It does not keep the session alive.

@@ -2,8 +2,8 @@
 //! responses; it makes no protocol decisions.
 
 use super::attachments::{AttachOptions, AttachmentOwner};
-use super::completions::Completions;
 use super::driver::{self, SessionCommand, SessionOptions};
+use super::known_completions::Completions;
 use super::recorder::{MetricsRecorder, Timer};
 use super::resource::ErasedResource;
 use super::retry_budget::RetryBudget;

@@ -7,7 +7,7 @@
 //! | `participant.rs` | [`Participant`], the public handle of the session, and its builder |
 //! | `handle.rs` | the interface to the rest of the library |
 //! | `branch_outcome.rs` | the wait for the commit of a handler's branches |
-//! | `completions.rs` | the wait until a transaction has committed in all of its databases |
+//! | `completions.rs`, `known_completions.rs` | the wait until a transaction has committed in all of its databases |
 //! | `driver.rs` | the task that steps the core and executes its effects |
 //! | `store_calls.rs` | the effects on databases |
 //! | `state.rs` | what the driver shares with the handles |
@@ -25,6 +25,7 @@ mod branch_outcome;
 mod completions;
 mod driver;
 mod handle;
+mod known_completions;
 mod logging;
 #[cfg(feature = "testing")]
 mod next_commit;
