@@ -12,7 +12,8 @@
 //! | `retry.rs` | whether, and when, an SDK runs its work again |
 //! | `connection.rs` | framing and the handshake |
 //! | `database.rs` | a database, and the vote for a branch that the application has prepared |
-//! | `databases.rs` | the list of databases, and the task that opens, checks and removes each |
+//! | `databases.rs` | the list of databases |
+//! | `database_task.rs` | the task that opens, checks and removes a database |
 //! | `served.rs` | the topics and steps of an open database |
 //! | `metrics.rs` | the metrics of the databases |
 //! | `queue.rs` | messages, confirms and cancels that wait for a worker |
