@@ -10,9 +10,8 @@ use synod_proto::history::SpanKind;
 use synod_proto::ids::{BranchId, CallId, ExecutionId, ResourceId};
 use synod_proto::session::Rejection;
 
-use super::expiry::Expiry;
 use super::pending::{PendingBranch, PendingCall};
-use super::scope::{ALREADY_DECIDED, IdleBranch, Scope, ScopeState};
+use super::scope::{ALREADY_DECIDED, Expiry, IdleBranch, Scope, ScopeState};
 use super::{Attached, Error};
 use crate::random::random_u64;
 use crate::resource::{BranchContext, ResourceError, ResourceManager};

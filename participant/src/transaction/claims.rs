@@ -1,7 +1,7 @@
 //! A scope's fenced locks: the claims that its work has made, and the locks that it requires. The scope reports them as its
 //! transaction's, so that the leader can see a deadlock that passes through them (T28).
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use synod_participant_core::session::WAIT_REPEAT_INTERVAL;
 use synod_participant_core::slots::STALL_TIME;
@@ -9,16 +9,9 @@ use synod_proto::deadlock::ClaimReport;
 use tokio::time::Instant;
 
 use super::scope::{Scope, ScopeState};
+use super::watched::WatchedClaim;
 use crate::locks::Lock;
 use crate::session::ClaimStatus;
-
-pub(super) struct WatchedClaim {
-    /// Gone once the claim is released.
-    status: Weak<ClaimStatus>,
-    /// Whether the last report was made after the grant. The leader learns the holder only from such a report.
-    is_grant_reported: bool,
-    report_at: Instant,
-}
 
 impl Scope {
     pub(super) fn watch_claim(self: &Arc<Self>, state: &mut ScopeState, status: &Arc<ClaimStatus>) {

@@ -16,11 +16,10 @@ use synod_proto::ids::{BranchId, Gtid, ResourceId};
 use synod_proto::text::truncate_text;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::expiry::Expiry;
-use super::progress::BlockerSource;
-use super::scope::{Scope, ScopeState};
+use super::scope::{Expiry, Scope, ScopeState};
+use super::watched::WatchedBranch;
 use super::{Attached, Error};
-use crate::resource::{LockHolder, ResourceManager, WaitSource};
+use crate::resource::{LockHolder, ResourceManager};
 use crate::session::{ClaimStatus, Waiter};
 
 /// Age from which a scope has its databases polled for lock waits. Most scopes end sooner.
@@ -32,49 +31,6 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time after which a victim's work is interrupted, even if its statement could not be cancelled yet.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// A branch that may wait for a lock or a connection.
-#[derive(Clone)]
-pub(super) struct WatchedBranch {
-    pub(super) id: BranchId,
-    pub(super) resource: ResourceId,
-    pub(super) database: Arc<dyn BlockerSource>,
-    waits: Option<Arc<dyn WaitSource>>,
-    /// Whether an agent's application runs its statements, which this process does not see.
-    pub(super) is_external: bool,
-    pub(super) external_pool_wait: Option<ExternalPoolWait>,
-    /// Whether the session has a wait of this branch, which must be withdrawn when it ends.
-    is_reported: bool,
-    /// Whether it was waiting for its own transaction when [`ResourceManager::blocker`] last found it waiting.
-    pub(super) has_waited_for_itself: bool,
-}
-
-/// An application's report that a branch is waiting for a connection from a stalled pool.
-#[derive(Clone)]
-#[cfg_attr(not(feature = "agent"), allow(dead_code))]
-pub(super) struct ExternalPoolWait {
-    pub(super) holders: Vec<Gtid>,
-    /// The holders that had a scope in this process. Once one of those ends, the pool is no longer stalled.
-    pub(super) local_holders: Vec<Gtid>,
-    pub(super) expires_at: Instant,
-}
-
-impl WatchedBranch {
-    /// See [`WaitSource::pool_holders`].
-    fn pool_holders(&self) -> Option<Vec<Gtid>> {
-        match &self.external_pool_wait {
-            // A branch that waits for a lock has got its connection.
-            Some(wait) if Instant::now() < wait.expires_at && self.lock_holder().is_none() => {
-                Some(wait.holders.clone())
-            }
-            _ => self.waits.as_ref()?.pool_holders(self.id),
-        }
-    }
-
-    pub(super) fn lock_holder(&self) -> Option<LockHolder> {
-        self.waits.as_ref()?.lock_holder(self.id)
-    }
-}
 
 impl Scope {
     /// Includes a branch in the scope's reports.

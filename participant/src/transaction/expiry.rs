@@ -2,20 +2,10 @@
 
 use std::sync::Arc;
 
-use synod_participant_core::verdict::EndlessWait;
-
 use super::Error;
-use super::scope::{ALREADY_DECIDED, Scope, ScopeState};
+use super::scope::{ALREADY_DECIDED, Expiry, Scope, ScopeState};
 use crate::confinement::{WorkKind, confine};
 use crate::session::on_behalf_of;
-
-/// The reason that a scope's branches were rolled back before its work had finished.
-#[derive(Clone, Debug)]
-pub(super) enum Expiry {
-    Deadline,
-    Revoked(String),
-    Victim(EndlessWait),
-}
 
 impl Scope {
     pub(super) fn start_watchdog(self: &Arc<Self>, state: &mut ScopeState) {

@@ -6,8 +6,8 @@ use synod_participant_core::scope::{BranchMode, SavepointWork};
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
 use tokio::time::Instant;
 
-use super::deadlock::ExternalPoolWait;
-use super::expiry::Expiry;
+use super::scope::Expiry;
+use super::watched::ExternalPoolWait;
 use super::{Attached, Error, IdleBranch, TransactionHandle};
 use crate::random::{random_u64, random_u64s};
 use crate::resource::{BranchContext, LockHolder, ResourceManager};

@@ -2,22 +2,19 @@
 
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use synod_participant_core::transaction::CallRejection;
 use synod_proto::ids::{BranchId, ResourceId};
 use synod_proto::session::Outcome;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{Error, Scope};
-use crate::error::BoxError;
+use super::Error;
+use super::scope::{Hook, Scope};
 use crate::error::text::error_message;
 use crate::session::{HookFailure, MAX_WAITING_HOOK_CALLS};
 
 /// How long after the deadline hooks still wait. It must end before the commit markers expire, which is no sooner than
 /// twice the longest deadline after the transaction began.
 const HOOK_GRACE_MS: u64 = 60_000;
-
-pub(crate) type Hook = BoxFuture<'static, Result<(), BoxError>>;
 
 /// The hooks of a handler that has succeeded, with their place among the waiting ones.
 pub(crate) struct AdmittedHooks {

@@ -13,7 +13,7 @@
 //! | `shared_branch.rs` | branches that are shared by several calls and prepared at commit |
 //! | `step.rs` | the try of a [step](crate::steps) |
 //! | `hooks.rs` | a handler's after-commit hooks |
-//! | `savepoint.rs` | the work that a savepoint's rollback cannot undo |
+//! | `savepoint.rs`, `savepoint_tracker.rs` | the work that a savepoint's rollback cannot undo |
 //! | `scope.rs` | the calls, branches and votes of one transaction in this process |
 //! | `admission.rs` | the begin of a call or a branch |
 //! | `expiry.rs` | the rollback at the deadline, or after a decision without this scope |
@@ -22,6 +22,7 @@
 //! | `prepare.rs` | the prepare phase of a scope's branches |
 //! | `proposals.rs` | the commit or abort that an initiator proposes |
 //! | `deadlock.rs` | the waits of a scope's branches, and its failure as a victim |
+//! | `watched.rs` | the claims and branches whose waits are reported |
 //! | `report.rs` | the labels and the timeline for the leader's history |
 //! | `redaction.rs` | what a timeline omits |
 //! | `retry.rs` | [`Participant::transaction`](crate::Participant::transaction), which runs a transaction again after a transient failure |
@@ -54,9 +55,12 @@ mod redaction;
 mod report;
 pub(crate) mod retry;
 mod savepoint;
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+mod savepoint_tracker;
 mod scope;
 mod shared_branch;
 mod step;
+mod watched;
 
 pub use branch::BranchTransaction;
 pub(crate) use branch::IdleTransaction;
@@ -76,6 +80,6 @@ pub(crate) use pending::PendingCall;
 pub(crate) use report::EarlierAttempts;
 pub use retry::RetryOptions;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
-pub(crate) use savepoint::SavepointTracker;
+pub(crate) use savepoint_tracker::SavepointTracker;
 pub(crate) use scope::{IdleBranch, Scope};
 pub(crate) use step::PendingTry;

@@ -5,7 +5,7 @@ use synod_participant_core::branch::PendingPrepare;
 use synod_participant_core::verdict::{Cause, WorkResult};
 use synod_proto::history::SpanKind;
 
-use super::expiry::Expiry;
+use super::scope::Expiry;
 use super::{Error, IdleBranch, Scope};
 use crate::resource::PrepareResult;
 

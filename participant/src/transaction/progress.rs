@@ -5,31 +5,19 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use synod_proto::history::{Blocker, EncodedReport, SLOW_US};
-use synod_proto::ids::{BranchId, ResourceId};
+use synod_proto::ids::ResourceId;
 use synod_proto::session::Progress;
 use tokio::time::sleep;
 
 use super::scope::{Scope, ScopeState};
-use crate::resource::ResourceManager;
 
 /// Half of the shortest lock timeout of MySQL and MariaDB.
 const LOCK_WAIT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Repeating the report keeps its timeline current, and reaches a new leader.
 const REPORT_INTERVAL: Duration = Duration::from_micros(SLOW_US);
-
-/// The object-safe form of [`ResourceManager::blocker`].
-pub(super) trait BlockerSource: Send + Sync {
-    fn find(&self, branch: BranchId) -> BoxFuture<'_, Option<Blocker>>;
-}
-
-impl<R: ResourceManager> BlockerSource for R {
-    fn find(&self, branch: BranchId) -> BoxFuture<'_, Option<Blocker>> {
-        Box::pin(async move { self.blocker(&branch).await })
-    }
-}
 
 impl Scope {
     /// Starts an initiator's reports, unless this is called outside a runtime.

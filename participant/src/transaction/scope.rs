@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use http::StatusCode;
 use synod_participant_core::call_context::CallContext;
 use synod_participant_core::scope::TransactionScope;
-use synod_participant_core::verdict::PartFailure;
+use synod_participant_core::verdict::{EndlessWait, PartFailure};
 use synod_proto::history::SpanKind;
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
 use synod_proto::text::redact_urls;
@@ -19,15 +19,12 @@ use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::Error;
-use super::claims::WatchedClaim;
-use super::deadlock::WatchedBranch;
-use super::expiry::Expiry;
-use super::hooks::Hook;
 use super::outcome::OutcomeCell;
 use super::report::ReportRecorder;
 use super::savepoint::OpenSavepoints;
-use crate::error::is_retryable;
+use super::watched::{WatchedBranch, WatchedClaim};
 use crate::error::text::error_message;
+use crate::error::{BoxError, is_retryable};
 use crate::locks::Lock;
 use crate::random::random_u64;
 use crate::resource::{PrepareResult, ResourceError, SnapshotPoint};
@@ -39,6 +36,16 @@ pub(super) const ALREADY_DECIDED: &str = "the transaction was already decided wi
 
 pub(super) const CALL_DROPPED: &str = "the call was dropped before its response arrived";
 pub(super) const TRY_DROPPED: &str = "the try was dropped before it completed";
+
+pub(crate) type Hook = BoxFuture<'static, Result<(), BoxError>>;
+
+/// The reason that a scope's branches were rolled back before its work had finished.
+#[derive(Clone, Debug)]
+pub(super) enum Expiry {
+    Deadline,
+    Revoked(String),
+    Victim(EndlessWait),
+}
 
 /// A local transaction that no guard holds, with its type erased. Dropping it rolls it back.
 pub(crate) trait IdleBranch: Any + Send {

@@ -14,10 +14,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::expiry::Expiry;
 use super::pending::PendingBranch;
 use super::report::NOT_ENDED;
-use super::scope::ALREADY_DECIDED;
+use super::scope::{ALREADY_DECIDED, Expiry};
 use super::{Attached, Error, Scope};
 use crate::error::text::error_message;
 use crate::random::random_u64;
