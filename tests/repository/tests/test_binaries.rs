@@ -54,7 +54,7 @@ fn every_test_file_belongs_to_a_test_binary() {
             fs::read_to_string(directory.join(binary)).unwrap_or_else(|error| panic!("{binary}: {error}"))
         });
         let texts = texts.collect::<String>();
-        // A file that runs against several databases is included by the module of each.
+        // The folder of the tests that run against several databases is included by the module of each.
         let entries = fs::read_dir(&directory).expect("a directory").flatten();
         let submodules = entries.filter_map(|entry| fs::read_to_string(entry.path().join("mod.rs")).ok());
         let submodules = submodules.collect::<String>();
@@ -67,7 +67,7 @@ fn every_test_file_belongs_to_a_test_binary() {
             let module = format!("mod {};", name.trim_end_matches(".rs"));
             found += 1;
             let is_data = name == "fixtures" || name == "snapshots";
-            let is_included = submodules.contains(&format!("#[path = \"../{name}\"]"));
+            let is_included = submodules.contains(&format!("#[path = \"../{name}/mod.rs\"]"));
             if !is_data && !is_binary && !is_included && !texts.lines().any(|line| line == module) {
                 forgotten.push(format!("{package}/tests/{name}"));
             }
