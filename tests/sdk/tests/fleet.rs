@@ -263,7 +263,7 @@ async fn check_idle_fleet(engine: Engine) {
         let is_quiet = |traffic: &Traffic| traffic.login_count == 0 && traffic.round_trip_count <= 20;
         // The poller needs a connection of its own, and one for hints. The canceller and the metrics share one, unless different
         // agents run them.
-        let task_connection_count = 1 + holder_count.clamp(2, 3);
+        let task_connection_count = 2 + holder_count.min(2);
         // Each agent keeps one, and the query has one too.
         let max_connection_count = fleet.agents.len() + task_connection_count + 1;
         traffic.iter().all(is_quiet) && connection_count <= max_connection_count
