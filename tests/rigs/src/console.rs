@@ -1,9 +1,15 @@
 //! Runs `synod console`, and reads its pages without a browser.
 
+use std::time::Duration;
+
 use crate::cluster::Cluster;
+use crate::eventually_within;
 use crate::metrics::get;
 use crate::process::{ChildProcess, Signal};
-use crate::{STEP_TIMEOUT, eventually_within};
+
+/// Time for a page to show a state. A step is overdue 10 s after its deadline, and a console may pause for 30 s
+/// between two checks of a database.
+pub const PAGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The URL that a console prints, in its parts.
 #[derive(Clone, Debug)]
@@ -73,9 +79,8 @@ impl ConsoleProcess {
     /// Waits until a page shows all of the phrases, and returns its text.
     pub async fn wait_for_page(&self, path: &str, phrases: &[&str]) -> String {
         let mut previous = String::new();
-        // A step is overdue 10 s after its deadline, and a console may pause for 30 s between two checks.
         eventually_within(
-            3 * STEP_TIMEOUT,
+            PAGE_TIMEOUT,
             &format!("{phrases:?} on the page {path}"),
             async || {
                 let (_, page) = get(&self.url.address, &self.url.target(path))

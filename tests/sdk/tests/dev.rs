@@ -7,9 +7,10 @@ use std::process::Stdio;
 
 use serde_json::json;
 use synod_conformance::PrivateServer;
+use synod_rigs::console::{ConsoleUrl, PAGE_TIMEOUT};
 use synod_rigs::dev::{DevCluster, DevOutput};
 use synod_rigs::process::{self, ChildProcess, ReservedPort, Signal, binary, command, command_in_path};
-use synod_rigs::{STARTUP_TIMEOUT, eventually};
+use synod_rigs::{STARTUP_TIMEOUT, eventually, eventually_within};
 use synod_sdk_tests::Engine;
 use synod_sdk_tests::sql::Sql;
 use synod_sdk_tests::tutorial;
@@ -109,8 +110,8 @@ async fn check_only_dev_accepts(server: &PrivateServer, problems: &[&str]) {
     let mut dev = ChildProcess::start("dev", dev, directory.path());
     let console_url = DevOutput::read(&mut dev, &[]).await.console_url;
     wait_until_a_branch_begins(&socket).await;
-    let outboxes = synod_rigs::console::ConsoleUrl::parse(&console_url).page("/outboxes");
-    eventually("the console reads the database", async || {
+    let outboxes = ConsoleUrl::parse(&console_url).page("/outboxes");
+    eventually_within(PAGE_TIMEOUT, "the console reads the database", async || {
         let page = reqwest::get(&outboxes).await.unwrap().text().await.unwrap();
         page.contains("No queues")
     })

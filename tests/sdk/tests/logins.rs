@@ -10,10 +10,11 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use serde_json::{Value, json};
 use sha2::Sha256;
 use synod_conformance::PrivateServer;
+use synod_rigs::console::PAGE_TIMEOUT;
 use synod_rigs::metrics::get;
 use synod_rigs::process::{self, ChildProcess, command};
 use synod_rigs::proxy::Proxy;
-use synod_rigs::{STEP_TIMEOUT, eventually};
+use synod_rigs::{STEP_TIMEOUT, eventually, eventually_within};
 use synod_sdk_tests::sql::Sql;
 use synod_sdk_tests::wire::VERSION;
 use tempfile::TempDir;
@@ -295,7 +296,7 @@ async fn console_follows_a_rotated_password_and_secret() {
         request.send().await.unwrap()
     };
     let wait_for_text = async |secret, text| {
-        eventually(text, async || {
+        eventually_within(PAGE_TIMEOUT, text, async || {
             fetch(secret).await.text().await.unwrap().contains(text)
         })
         .await;

@@ -10,8 +10,8 @@ use synod::stores::postgres::PostgresDatabase;
 use synod::stores::redb::RedbDatabase;
 use synod::{Attached, Participant, Transaction};
 use synod_rigs::cluster::Cluster;
-use synod_rigs::console::ConsoleProcess;
-use synod_rigs::eventually;
+use synod_rigs::console::{ConsoleProcess, PAGE_TIMEOUT};
+use synod_rigs::{eventually, eventually_within};
 use tempfile::TempDir;
 
 /// The number of rows on a page of a list.
@@ -60,7 +60,7 @@ impl Shop {
 
 /// Returns a page's markup once no database is missing from it. On a busy machine, one can miss the page's timeout.
 async fn complete_page(console: &ConsoleProcess, path: &str) -> String {
-    eventually("the page is complete", async || {
+    eventually_within(PAGE_TIMEOUT, "the page is complete", async || {
         Some(console.html(path).await).filter(|page| !page.contains("Cannot load"))
     })
     .await

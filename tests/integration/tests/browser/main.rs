@@ -7,9 +7,9 @@ mod webdriver;
 use std::fs;
 
 use serde_json::json;
-use synod_rigs::console::ConsoleUrl;
-use synod_rigs::eventually;
+use synod_rigs::console::{ConsoleUrl, PAGE_TIMEOUT};
 use synod_rigs::process::{ChildProcess, command};
+use synod_rigs::{eventually, eventually_within};
 
 use shop::{MARKUP, Shop};
 use webdriver::{Browser, ENTER, TAB};
@@ -71,7 +71,7 @@ async fn order_inventory_keeps_orders_flowing_in_its_console() {
         ("/transactions", "Committed"),
         ("/outboxes", "billing"),
     ] {
-        eventually(&format!("{path} shows `{text}`"), async || {
+        eventually_within(PAGE_TIMEOUT, &format!("{path} shows `{text}`"), async || {
             let page = client.get(url.page(path)).send().await.ok()?.text().await.ok()?;
             page.contains(text).then_some(())
         })
