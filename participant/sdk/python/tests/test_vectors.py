@@ -132,7 +132,7 @@ def test_test_mode_replies_as_the_agent_does(case):
             fields = {"error": None, "timeout_ms": 30_000} | exchange["send"]
             fields = {name: latest[value[1:]] if str(value)[0] == "$" else value for name, value in fields.items()}
             op = fields.pop("op").replace("join", "begin")
-            reply = await channels["callee" in exchange].exchange(op, 1, **fields)
+            reply = await channels["callee" in exchange].answer(op, fields)
             expected = exchange["receive"]
             for name, value in expected.items():
                 is_any = value == "*" and name in reply

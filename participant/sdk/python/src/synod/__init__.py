@@ -21,10 +21,10 @@ from ._errors import (
 from ._guard import declare_local
 from ._outcome import Outcome
 from ._publish import OutgoingMessage
+from ._reply import Message
 from ._steps import AsyncStep, Step, StepContext
 from ._transaction import AsyncCall, AsyncTransaction, Call, Transaction
 from ._versions import allow_untested_versions
-from ._workers import Message
 
 __all__ = [
     "AbortedError",

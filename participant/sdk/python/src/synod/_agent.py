@@ -2,7 +2,6 @@
 
 import abc
 import hmac
-import io
 import json
 import random
 import secrets
@@ -16,6 +15,7 @@ from typing import Any
 
 from ._errors import InDoubtError, RetryableError, UsageError, from_reply, in_doubt_from_reply
 from ._io import Endpoint, Runtime, Stream
+from ._reply import Fields, Reply, parse_reply, size_of_bodies
 from ._settings import parse_addresses, variable
 from ._stand_in import stand_in
 
@@ -36,8 +36,6 @@ MAX_BACKOFF = 1.0
 MAX_IDLE_CHANNELS = 32
 
 DEFAULT_LOCK_TIMEOUT_MS = 5_000
-
-Reply = dict[str, Any]
 
 
 class AgentLostError(RetryableError):
@@ -60,13 +58,13 @@ class ScopeChannel(abc.ABC):
 
     async def request(self, op: str, timeout: float, /, **fields: Any) -> Reply:
         reply = await self.exchange(op, timeout, **fields)
-        if reply.get("error") == "in_doubt" and op in ("barrier", "resolve"):
+        if reply.error == "in_doubt" and op in ("barrier", "resolve"):
             raise in_doubt_from_reply(reply)
-        if "error" in reply:
+        if reply.error:
             raise from_reply(reply)
         return reply
 
-    async def after_prepare(self, undone: Reply) -> None:  # noqa: B027
+    async def after_prepare(self, undone: Fields) -> None:  # noqa: B027
         """Called when a scope's end scripts have run. The test mode has none, and commits a local transaction here."""
 
 
@@ -79,7 +77,6 @@ class Channel(ScopeChannel):
         self._may_poll = True
 
     async def exchange(self, op: str, timeout: float, /, **fields: Any) -> Reply:
-        """Return the reply, even if it is an error. Each of its `messages` has its `body`."""
         # A closed stream may still have lines in its buffer.
         if self._is_lost:
             raise AgentLostError("lost the connection to the agent in an earlier request")
@@ -92,10 +89,9 @@ class Channel(ScopeChannel):
                 raise ConnectionAbortedError("the worker is stopping")
             line = await self.stream.receive(timeout)
             self._is_polling = False
-            reply = self._parse_reply(line)
-            if messages := reply.get("messages"):
-                await self._receive_bodies(messages, timeout)
-            return reply
+            reply = self._decode_line(line)
+            size = size_of_bodies(reply)
+            return parse_reply(reply, await self.stream.receive_exactly(size, timeout) if size else b"")
         except BaseException as error:
             self._is_lost = True
             self.stream.close()
@@ -115,13 +111,7 @@ class Channel(ScopeChannel):
         if self._is_polling:
             self.stream.close()
 
-    async def _receive_bodies(self, messages: list[Reply], timeout: float) -> None:
-        size = sum(message["body_bytes"] for message in messages)
-        bodies = io.BytesIO(await self.stream.receive_exactly(size, timeout))
-        for message in messages:
-            message["body"] = bodies.read(message["body_bytes"])
-
-    def _parse_reply(self, line: bytes) -> Reply:
+    def _decode_line(self, line: bytes) -> Fields:
         if not line:
             raise ConnectionResetError("the agent closed the connection")
         reply = json.loads(line)
@@ -163,7 +153,7 @@ class Agent:
             channel = idle or await self._connect()
             try:
                 reply = await channel.request(op, timeout, **fields)
-                self.lock_timeout_ms = reply.get("lock_timeout_ms") or self.lock_timeout_ms
+                self.lock_timeout_ms = reply.lock_timeout_ms or self.lock_timeout_ms
                 return channel, reply
             except AgentLostError:
                 self._failure_count += 1
@@ -252,10 +242,10 @@ async def _handshake(channel: Channel, token: str | None) -> None:
             return
 
         def proof(side: str) -> str:
-            return hmac.new(token.encode(), f"{side}:{nonce}:{hello.get('nonce')}".encode(), "sha256").hexdigest()
+            return hmac.new(token.encode(), f"{side}:{nonce}:{hello.nonce}".encode(), "sha256").hexdigest()
 
         reply = await channel.request("authenticate", TIMEOUT, proof=proof("sdk"))
-        if not hmac.compare_digest(str(reply.get("proof")).encode(), proof("agent").encode()):
+        if not hmac.compare_digest(reply.proof.encode(), proof("agent").encode()):
             raise UsageError("the process at the agent's address does not know the token")
     except BaseException:
         channel.stream.close()

@@ -18,10 +18,11 @@ from ._incoming import JoinOptions, Mode, join
 from ._initiator import Initiator, resolve
 from ._io import Asyncio, Blocking, Runtime, invoke, invoke_async, run
 from ._marks import ViewMark, Work, decorate
+from ._reply import Message
 from ._responses import ErrorResponse, check_result
 from ._steps import AsyncStep, Invoke, Phase, Step, StepContext, guard
 from ._transaction import AsyncTransaction, Transaction
-from ._workers import Message, Subscription, Worker, start_workers, stop_workers
+from ._workers import Subscription, Worker, start_workers, stop_workers
 
 type Async[T] = Coroutine[Any, Any, T]
 

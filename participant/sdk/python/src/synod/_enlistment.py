@@ -5,10 +5,10 @@ import logging
 import random
 import time
 
-from ._agent import Reply
 from ._context import is_managing_branch, setting
 from ._database import Branch
 from ._guard import beginning_branch
+from ._reply import Scripts
 from ._slots import Slot
 
 logger = logging.getLogger("synod")
@@ -27,20 +27,21 @@ class Enlistment:
         # Whether the branch is prepared, or a handler's has committed. Its ORM's objects then wait for the outcome.
         self.has_ended = False
         self._slot = slot
-        self._scripts: Reply = {}
+        # Empty until the branch begins.
+        self._scripts = Scripts(database="", engine="", begin=[], end=[])
 
-    async def begin(self, scripts: Reply) -> None:
+    async def begin(self, scripts: Scripts) -> None:
         self._scripts = scripts
-        self.end_script = scripts["end"]
+        self.end_script = scripts.end
         self.branch.must_destroy = True
         self.branch._database_name = self.database
         self.branch._holds_connection = True
         with setting(is_managing_branch, True), setting(beginning_branch, self.branch):
             opening = await self.branch.begin()
-            await self._run([*opening, *scripts["begin"]])
+            await self._run([*opening, *scripts.begin])
 
     async def end(self) -> None:
-        query = self._scripts.get("receipt")
+        query = self._scripts.receipt
         if query and self._joins_statements:
             self.receipt = await self._run([*self.end_script, self.branch.receipt_statement(query)])
         else:
@@ -81,20 +82,20 @@ class Enlistment:
 
     @property
     def _joins_statements(self) -> bool:
-        return self._scripts.get("compound") or self.branch.allows_multi_statements
+        return self._scripts.compound or self.branch.allows_multi_statements
 
     @property
     def _is_in_xa_transaction(self) -> bool:
-        return self._scripts.get("engine") == "mysql" and not self.has_ended
+        return self._scripts.engine == "mysql" and not self.has_ended
 
     async def _roll_back_xa(self) -> None:
         branch = self.branch
         may_be_running = branch.must_destroy or branch.is_shared
         branch.must_destroy = True
-        if may_be_running or "rollback" not in self._scripts:
+        if may_be_running or not self._scripts.rollback:
             return
         ends_at = time.monotonic() + ROLLBACK_TIMEOUT
-        first, *rest = self._scripts["rollback"]
+        first, *rest = self._scripts.rollback
         with contextlib.suppress(Exception):
             await branch.run(first, timeout=ROLLBACK_TIMEOUT)
         # A signal handler can interrupt a driver between a statement and its reply. It then reads each reply one late.
@@ -105,7 +106,7 @@ class Enlistment:
         """Run a script, in one round trip if possible. Return the value of its last row."""
         if script and self._joins_statements:
             joined = ";".join(script)
-            script = [f"BEGIN NOT ATOMIC {joined}; END" if self._scripts.get("compound") else joined]
+            script = [f"BEGIN NOT ATOMIC {joined}; END" if self._scripts.compound else joined]
         value = None
         self.branch.must_destroy = True
         with setting(is_managing_branch, True):

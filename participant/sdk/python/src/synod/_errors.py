@@ -1,7 +1,9 @@
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
+
+from ._reply import Reply
 
 MISTAKES = "https://synod.example/blob/main/coordinator/docs/develop/python/mistakes.md"
 
@@ -99,12 +101,12 @@ def unwrap(error: BaseException | None) -> SynodError | None:
     return None
 
 
-def from_reply(reply: Mapping[str, Any]) -> AbortedError:
-    message, reason = reply["message"], reply.get("reason")
+def from_reply(reply: Reply) -> AbortedError:
+    message, reason = reply.message, reply.reason
     error: AbortedError
     if reason == "overlap":
         error = OverlapError(message)
-    elif reply["error"] == "retry":
+    elif reply.error == "retry":
         error = RetryableError(message)
         if reason in ("deadlock", "overload"):
             error.reason = reason
@@ -114,13 +116,13 @@ def from_reply(reply: Mapping[str, Any]) -> AbortedError:
         error = BarrierError(message, reason)
     else:
         error = AbortedError(message)
-    error.status = reply["status"]
+    error.status = reply.status
     return error
 
 
-def in_doubt_from_reply(reply: Mapping[str, Any]) -> InDoubtError:
-    error = InDoubtError(reply["message"])
-    error.status = reply["status"]
+def in_doubt_from_reply(reply: Reply) -> InDoubtError:
+    error = InDoubtError(reply.message)
+    error.status = reply.status
     return error
 
 

@@ -7,12 +7,13 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
-from ._agent import POLL_TIMEOUT, RECONNECT_DELAY, TIMEOUT, Agent, Reply
+from ._agent import POLL_TIMEOUT, RECONNECT_DELAY, TIMEOUT, Agent
 from ._enlistment import logger
 from ._errors import RetryableError, SynodError
 from ._outcome import Outcome
+from ._reply import Reply
 
 if TYPE_CHECKING:
     from ._scope import Scope
@@ -76,7 +77,7 @@ async def run_hooks_after_commit(scope: Scope, ending: Reply, on_outcome: Callab
     """Wait for the outcome, given the reply to `end`. A read-only scope has no ticket, and nothing to wait for."""
     outcome = None
     try:
-        outcome = await _await_commit(scope.agent, ending) if ending.get("ticket") else "committed"
+        outcome = await _await_commit(scope.agent, ending) if ending.ticket else "committed"
         if outcome is None:
             logger.error("the after-commit hooks of %s expired before its outcome was known", scope.progress.gtid)
             await _count_failure(scope.agent, expired=True)
@@ -89,17 +90,17 @@ async def run_hooks_after_commit(scope: Scope, ending: Reply, on_outcome: Callab
 
 
 async def _await_commit(agent: Agent, ending: Reply) -> Outcome | None:
-    expires_at = time.monotonic() + ending["timeout_ms"] / 1000
+    expires_at = time.monotonic() + ending.timeout_ms / 1000
     while time.monotonic() < expires_at:
         try:
-            channel, reply = await agent.open("await_commit", POLL_TIMEOUT, ticket=ending["ticket"])
+            channel, reply = await agent.open("await_commit", POLL_TIMEOUT, ticket=ending.ticket)
         except SynodError as error:
             logger.debug("cannot learn the outcome for after-commit hooks; retrying: %s", error)
             await agent.runtime.sleep(RECONNECT_DELAY)
             continue
         agent.release(channel)
-        if outcome := reply.get("outcome"):
-            return cast(Outcome, outcome)
+        if reply.outcome:
+            return reply.outcome
     return None
 
 

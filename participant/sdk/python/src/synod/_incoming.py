@@ -16,18 +16,19 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Literal, get_args
 
-from ._agent import TIMEOUT, Agent, AgentLostError, Reply
+from ._agent import TIMEOUT, Agent, AgentLostError
 from ._context import ambient_scope, enclosing_transactions, incoming, require, setting
 from ._database import Hook, outside
-from ._ending import Ending
+from ._ending import replaces_response
 from ._enlistment import logger
-from ._errors import RetryableError, SynodError, UsageError, after_step, quote, unwrap
+from ._errors import RetryableError, SynodError, UsageError, after_step, from_reply, quote, unwrap
 from ._hooks import SHUTDOWN_TIMEOUT, run_hooks_after_commit, waiting_calls
 from ._initiator import Initiator, commit
 from ._io import Asyncio
 from ._lazy_channel import LazyChannel
 from ._opening import check_opening
 from ._outcome import Outcome
+from ._reply import Reply
 from ._scope import Scope
 from ._stand_in import stand_in
 from ._tracing import trace_headers
@@ -283,8 +284,8 @@ class IncomingRequest:
         """Send `end`, and begin to wait for the outcome if the scope has hooks."""
         try:
             reply = await scope.end(error)
-            scope.settle(aborted="error" in reply)
-            may_commit = "error" not in reply and (self._is_read_only or reply.get("ticket"))
+            scope.settle(aborted=reply.error is not None)
+            may_commit = not reply.error and (self._is_read_only or reply.ticket)
             if scope.hooks and may_commit:
                 run_hooks = functools.partial(run_hooks_after_commit, scope, reply, self._report_outcome)
                 self._view_context.run(scope.agent.runtime.run_in_background, run_hooks)
@@ -297,14 +298,14 @@ class IncomingRequest:
             if not self._is_waiting:
                 waiting_calls.discard(scope)
 
-    def _verdict(self, scope: Scope, reply: Reply, status: int, error: Exception | None) -> Verdict:
-        ending = Ending.parse(reply)
+    def _verdict(self, scope: Scope, ending: Reply, status: int, error: Exception | None) -> Verdict:
+        headers = list(ending.headers.items())
         claims_success = self.is_success(status) and not self._has_refused
-        if claims_success or ending.replaces_response(status):
-            return Verdict(ending.headers, ending.failure)
+        if claims_success or replaces_response(ending, status):
+            return Verdict(headers, from_reply(ending) if ending.error else None)
         if error is not None and scope.ran_step:
             after_step(error)
-        return Verdict(ending.headers, Verdict.for_exception(error).error if status == 500 else None)
+        return Verdict(headers, Verdict.for_exception(error).error if status == 500 else None)
 
     def _check_local_statement(self) -> None:
         """Reject a statement that would commit on its own, or read the rows as they were before the view."""

@@ -5,13 +5,14 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from ._agent import BEGIN_TIMEOUT, TIMEOUT, Agent, AgentLostError, Channel, Reply, repeat, to_milliseconds
+from ._agent import BEGIN_TIMEOUT, TIMEOUT, Agent, AgentLostError, Channel, repeat, to_milliseconds
 from ._context import in_scope, incoming, require
 from ._enlistment import logger
 from ._errors import AbortedError, InDoubtError, RetryableError, SynodError, UsageError, after_step, from_reply
 from ._io import Asyncio
 from ._opening import check_opening
 from ._outcome import Progress
+from ._reply import Reply
 from ._scope import END_GRACE, Scope
 from ._tracing import trace_headers
 
@@ -108,7 +109,7 @@ class Initiator:
             **route_fields,
         )
         scope = Scope(self._agent, channel, "initiator", opening)
-        self.progress.gtid = opening["gtid"]
+        self.progress.gtid = opening.gtid
         scope.progress = self.progress
         scope.arguments = self._arguments
         scope.is_retry = self._attempt_count > 0
@@ -130,8 +131,7 @@ class Initiator:
             logger.warning("cannot ask the agent whether to retry: %s", error)
             return None
         self._agent.release(channel)
-        delay_ms: int | None = reply.get("delay_ms")
-        return None if delay_ms is None else delay_ms / 1000
+        return None if reply.delay_ms is None else reply.delay_ms / 1000
 
     async def _request(self, op: str, /, **fields: Any) -> tuple[Channel, Reply]:
         fields["timeout_ms"] = to_milliseconds(self._timeout)
@@ -202,16 +202,16 @@ async def _decide(scope: Scope) -> None:
     try:
         reply = await scope.end()
     except AgentLostError:
-        reply = {"error": "in_doubt"}
-    if reply.get("error") == "in_doubt":
+        reply = Reply(error="in_doubt")
+    if reply.error == "in_doubt":
         if not await resolve(scope.agent, progress.gtid):
             progress.outcome = None
             raise RetryableError(f"{progress.gtid} aborted, because its commit got no response")
-    elif "error" in reply:
+    elif reply.error:
         progress.outcome = None
         raise from_reply(reply)
     progress.outcome = "committed"
-    progress.is_visible = reply.get("visible", False)
+    progress.is_visible = reply.visible
 
 
 async def resolve(agent: Agent, gtid: str) -> bool:
@@ -221,4 +221,6 @@ async def resolve(agent: Agent, gtid: str) -> bool:
     except SynodError as error:
         raise InDoubtError(f"{gtid} may have committed: {error}", gtid) from error
     agent.release(channel)
-    return bool(reply["outcome"] == "committed")
+    if reply.outcome is None:
+        raise InDoubtError(f"{gtid} may have committed: the agent's reply has no outcome", gtid)
+    return reply.outcome == "committed"

@@ -7,11 +7,13 @@ import contextlib
 import time
 import uuid
 from collections.abc import Awaitable
+from dataclasses import replace
 from typing import Any
 
-from ._agent import BEGIN_TIMEOUT, TIMEOUT, Agent, Channel, Reply, ScopeChannel, repeat
+from ._agent import BEGIN_TIMEOUT, TIMEOUT, Agent, Channel, ScopeChannel, repeat
 from ._errors import SynodError
 from ._read_only_scripts import read_only_scripts
+from ._reply import Fields, Reply
 
 # The agent's default.
 DEADLINE_MS = 30_000
@@ -34,8 +36,9 @@ class LazyChannel(ScopeChannel):
         self._branch_count = 0
         # None until the agent has the scope.
         self._opened: Channel | None = None
+        self._lock_timeout_ms = agent.lock_timeout_ms
         # Takes the place of the reply to `begin`.
-        self.opening: Reply = {"gtid": self._gtid, "timeout_ms": DEADLINE_MS, "lock_timeout_ms": agent.lock_timeout_ms}
+        self.opening = Reply(gtid=self._gtid, timeout_ms=DEADLINE_MS, lock_timeout_ms=self._lock_timeout_ms)
 
     async def exchange(self, op: str, timeout: float, /, **fields: Any) -> Reply:
         if op == "branch":
@@ -63,46 +66,47 @@ class LazyChannel(ScopeChannel):
     def _reply_to_branch(self, database: str | None, engine: str) -> Reply:
         self._branch_count += 1
         scripts = read_only_scripts(
+            database or "",
             engine,
             gtid=self._gtid,
             number=self._branch_count,
             timeout_ms=self._remaining_ms,
-            lock_timeout_ms=self.opening["lock_timeout_ms"],
+            lock_timeout_ms=self._lock_timeout_ms,
         )
-        return scripts | {"database": database or ""}
+        return Reply(scripts=scripts)
 
-    async def _reply_or_open(self, op: str, fields: Reply) -> Reply:
+    async def _reply_or_open(self, op: str, fields: Fields) -> Reply:
         """Open the scope at the agent if that should get the request. Otherwise return the reply."""
         if op == "independent":
             self._begin_fields["key"] = fields["key"]
-            return {}
+            return Reply()
         if op == "pool_wait":
             # Without an agent, the lock timeout ends a deadlock.
             await self._try_to_open()
-            return {"delay_ms": REPORT_DELAY_MS}
+            return Reply(delay_ms=REPORT_DELAY_MS)
         if op == "end":
             error = fields["error"]
             if error and error.get("code") and error["code"] not in LOCK_TIMEOUT_CODES and not self._has_expired:
                 # Only the agent can tell whether any other error of a database is temporary.
                 await self._try_to_open()
-            return self._reply_to_end(error) | {"ran_step": False}
+            return replace(self._reply_to_end(error), ran_step=False)
         await self._open(BEGIN_TIMEOUT)
-        return {}
+        return Reply()
 
-    def _reply_to_end(self, error: Reply | None) -> Reply:
+    def _reply_to_end(self, error: Fields | None) -> Reply:
         precedes_work = error is not None and "enlist_timeout_ms" in error
         if self._has_expired and not precedes_work:
             message = "the deadline expired before the work finished"
-            return {"error": "failed", "status": 504, "reason": "deadline", "message": message}
+            return Reply(error="failed", status=504, reason="deadline", message=message)
         if error is None:
-            return {"visible": True}
-        retry = {"error": "retry", "status": 503, "message": error["message"]}
+            return Reply(visible=True)
+        retry = Reply(error="retry", status=503, message=error["message"])
         if error.get("overloaded"):
-            return retry | {"reason": "overload"}
+            return replace(retry, reason="overload")
         is_outage = precedes_work and (self._has_expired or "code" in error)
         if error.get("retryable") or error.get("code") in LOCK_TIMEOUT_CODES or is_outage:
             return retry
-        return {"error": "failed", "status": 500, "message": error["message"]}
+        return Reply(error="failed", status=500, message=error["message"])
 
     async def _try_to_open(self) -> None:
         with contextlib.suppress(SynodError):

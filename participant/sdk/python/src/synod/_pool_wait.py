@@ -83,7 +83,7 @@ class PoolWait:
             if self._scope.kind == "callee" and error.reason == "deadlock":
                 slots.reserve_for_callees()
             raise
-        return float(reply["delay_ms"]) / 1000
+        return REPORT_RECHECK_DELAY if reply.delay_ms is None else reply.delay_ms / 1000
 
     def _overload_error(self) -> RetryableError:
         error = RetryableError(

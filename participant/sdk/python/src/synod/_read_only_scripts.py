@@ -4,7 +4,7 @@
 
 import math
 
-from ._agent import Reply
+from ._reply import Scripts
 
 _POSTGRES_LIMITS = """\
 SELECT current_setting('synod: the application is not connected to the writable primary that its agent uses, or that has just restarted')
@@ -36,12 +36,14 @@ lock_wait_timeout = @synod.metadata_timeout, wait_timeout = @synod.idle_timeout,
 """
 
 
-def read_only_scripts(engine: str, *, gtid: str, number: int, timeout_ms: int, lock_timeout_ms: int) -> Reply:
-    """Return them in the form of a reply to `branch`. `number` tells apart the branches of one scope."""
+def read_only_scripts(
+    database: str, engine: str, *, gtid: str, number: int, timeout_ms: int, lock_timeout_ms: int
+) -> Scripts:
+    """Return what the agent would reply to `branch`. `number` tells apart the branches of one scope."""
     if engine == "postgres":
         limits = _POSTGRES_LIMITS.format(timeout_ms=timeout_ms, lock_timeout_ms=lock_timeout_ms)
         begin = ["SET TRANSACTION READ ONLY", limits, _POSTGRES_COMMIT_GUARD]
-        return {"engine": "postgres", "begin": begin, "end": ["CLOSE synod_open", "ROLLBACK"]}
+        return Scripts(database=database, engine="postgres", begin=begin, end=["CLOSE synod_open", "ROLLBACK"])
     xid = f"'synod-read-{gtid}', '{number}'"
     limits = _MYSQL_LIMITS.format(
         lock=f"synod.read.{gtid}.{number}",
@@ -51,4 +53,4 @@ def read_only_scripts(engine: str, *, gtid: str, number: int, timeout_ms: int, l
     )
     begin = [limits, "SET TRANSACTION READ ONLY", f"XA START {xid}"]
     end = [f"XA END {xid}", f"XA ROLLBACK {xid}", _MYSQL_RESTORE]
-    return {"engine": "mysql", "begin": begin, "end": end, "rollback": end}
+    return Scripts(database=database, engine="mysql", begin=begin, end=end, rollback=end)

@@ -8,10 +8,10 @@ import weakref
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any, Literal, NoReturn
 
-from ._agent import TIMEOUT, Agent, AgentLostError, Reply, ScopeChannel, to_milliseconds
+from ._agent import TIMEOUT, Agent, AgentLostError, ScopeChannel, to_milliseconds
 from ._context import Membership, membership, setting, suspended
 from ._database import Branch, Database, Hook, outside
-from ._ending import Ending
+from ._ending import choose_error
 from ._enlistment import Enlistment, logger
 from ._errors import (
     AbortedError,
@@ -29,6 +29,7 @@ from ._io import Asyncio
 from ._lazy_channel import LazyChannel
 from ._outcome import Progress
 from ._pool_wait import Connect, PoolWait
+from ._reply import Reply, Scripts
 from ._savepoints import Effect, SavepointLog
 from ._slots import Slot, Slots
 
@@ -59,7 +60,7 @@ class Scope:
         self.channel = channel
         self.kind = kind
         # An initiator replaces this with that of all its attempts. No other scope learns an outcome.
-        self.progress = Progress(opening.get("gtid", ""))
+        self.progress = Progress(opening.gtid)
         self.is_async = isinstance(agent.runtime, Asyncio)
         self.thread = threading.current_thread()
         self.is_open = True
@@ -67,7 +68,7 @@ class Scope:
         self.has_succeeded = False
         self.began_at = time.time()
         # Limits the wait for a connection. A consumer has none, and waits until its deadline.
-        self.lock_timeout: float = (opening.get("lock_timeout_ms") or math.inf) / 1000
+        self.lock_timeout: float = (opening.lock_timeout_ms or math.inf) / 1000
         # Whether the scope's transaction may hold a lock or a slot.
         self.may_block_others = kind == "callee"
         # Whether a step may have run. Until the reply to `end` says otherwise, each call counts as one.
@@ -94,13 +95,13 @@ class Scope:
             self._ancestors.update([parent.scope, *parent.scope._ancestors])
         self._handler_database = handler_database
         self.opened_at = time.monotonic()
-        self._deadline: float = self.opened_at + opening["timeout_ms"] / 1000
+        self._deadline: float = self.opened_at + opening.timeout_ms / 1000
         # Whether the channel is a worker's, which keeps it after the scope.
         self._is_job = is_job
         self._owns_channel = True
-        self._offers: dict[str, Reply | None] = opening.get("branches") or {}
+        self._offers = opening.branches
         # The databases in which a branch would overlap with an earlier one.
-        self._rejected: list[str] = opening.get("rejected") or []
+        self._rejected = opening.rejected
         self._key: str | None = None
         # The field `branches` of `call` and `end`. It has each database whose scripts were taken, even if they failed.
         self._branch_reports: dict[str, dict[str, Any]] = {}
@@ -208,7 +209,7 @@ class Scope:
             # The agent must check each later branch against those of this call.
             self._offers = {}
             reply = await self._send("call", method=method, target=f"{method} {url}", branches=self._branch_reports)
-        self.savepoints.record("calls", reply["call"])
+        self.savepoints.record("calls", reply.call)
         return reply
 
     async def lock(self, name: str) -> int:
@@ -220,7 +221,7 @@ class Scope:
                     database: report | {"has_statements": database not in unused}
                     for database, report in self._branch_reports.items()
                 }
-                return int((await self._send("lock", name=name, branches=branches))["token"])
+                return int((await self._send("lock", name=name, branches=branches)).token)
             finally:
                 self._is_locking = False
 
@@ -242,7 +243,7 @@ class Scope:
                 )
             reply = await self._send("independent", key=key)
             self._key = key
-            self._rejected = reply.get("rejected") or []
+            self._rejected = reply.rejected
 
     async def enlist(self, database: Database[Any], slots: Slots | None, connect: Connect) -> Branch:
         async with self._enlist_lock:
@@ -309,13 +310,13 @@ class Scope:
                 slot.release()
             raise
 
-    async def _begin(self, database: Database[Any], enlistment: Enlistment, scripts: Reply | None) -> None:
+    async def _begin(self, database: Database[Any], enlistment: Enlistment, scripts: Scripts | None) -> None:
         try:
             scripts = scripts or await self._take_scripts(database, enlistment.branch.engine)
-            enlistment.database = scripts["database"]
+            enlistment.database = scripts.database
             enlistment.branch._database = database
-            if scripts["engine"] != enlistment.branch.engine:
-                raise UsageError(f"the connection is to {enlistment.branch.engine}, the agent's to {scripts['engine']}")
+            if scripts.engine != enlistment.branch.engine:
+                raise UsageError(f"the connection is to {enlistment.branch.engine}, the agent's to {scripts.engine}")
             await enlistment.begin(scripts)
             self.check_open()
         except BaseException:
@@ -323,19 +324,23 @@ class Scope:
             raise
         self._enlisted[database] = enlistment
 
-    async def _take_scripts(self, database: Database[Any], engine: str | None = None) -> Reply:
+    async def _take_scripts(self, database: Database[Any], engine: str | None = None) -> Scripts:
         # Anything but the agent must be told the engine.
         fields = {"engine": engine} if isinstance(self.channel, LazyChannel) else {}
         async with self._request_lock:
-            scripts = self._offer_for(database) or await self._send("branch", database=database.name, **fields)
+            scripts = (
+                self._offer_for(database) or (await self._send("branch", database=database.name, **fields)).scripts
+            )
+            if scripts is None:
+                raise AgentLostError("the agent's reply to `branch` has no scripts")
             self.check_open()
-            self._record_branch(scripts["database"])
+            self._record_branch(scripts.database)
             return scripts
 
     def _is_rejected(self, database: Database[Any]) -> bool:
         return bool(self._rejected) if database.name is None else database.name in self._rejected
 
-    def _offer_for(self, database: Database[Any]) -> Reply | None:
+    def _offer_for(self, database: Database[Any]) -> Scripts | None:
         if self._is_rejected(database) or time.monotonic() - self.opened_at > OFFER_LIFETIME:
             return None
         if database.name is not None:
@@ -411,7 +416,7 @@ class Scope:
             finished_count += 1
         if output is not None:
             for enlistment in self._enlisted.values():
-                enlistment.end_script = (await self.request("output", output=output))["end"]
+                enlistment.end_script = (await self.request("output", output=output)).end
         self.is_open = False
         self._check_success()
         if self.hooks and self.kind == "callee":
@@ -493,7 +498,8 @@ class Scope:
         except BaseException:
             self.disconnect()
             raise
-        self.ran_step = reply.get("ran_step", self.ran_step)
+        if reply.ran_step is not None:
+            self.ran_step = reply.ran_step
         self._owns_channel = False
         if not self._is_job:
             self.channel.release(self.agent)
@@ -523,7 +529,7 @@ class Scope:
             self.disconnect()
             return error
         try:
-            return Ending.parse(await self.end(error)).choose_error(error)
+            return choose_error(await self.end(error), error)
         except AgentLostError:
             return error
 

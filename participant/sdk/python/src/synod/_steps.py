@@ -6,13 +6,14 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from ._agent import Agent, AgentLostError, Reply, to_milliseconds
+from ._agent import Agent, AgentLostError, to_milliseconds
 from ._context import ambient_scope, require
 from ._database import outside
-from ._ending import Ending
+from ._ending import choose_error
 from ._errors import AbortedError, UsageError, describe, from_reply, in_doubt_from_reply
 from ._io import run
 from ._opening import check_opening
+from ._reply import Reply, StepJob
 from ._scope import Scope
 
 Phase = Literal["try", "confirm", "cancel"]
@@ -56,24 +57,24 @@ class _BaseStep:
         encoded_input = to_json(input)
         scope.ran_step = True
         step = await scope.request("try", database=self._database, step=self.name, input=encoded_input)
-        scope.savepoints.record("steps", step["id"])
+        scope.savepoints.record("steps", step.id)
         try:
             # The try's effects must survive an abort, so that the cancel finds them.
             with outside():
-                output = await self._invoke(self._handlers["try"], StepContext(step["id"], step["key"]), input)
+                output = await self._invoke(self._handlers["try"], StepContext(step.id, step.key), input)
             stored = to_json(output) if "confirm" in self._handlers else None
         except Exception as error:
             with contextlib.suppress(AbortedError):
-                await scope.request("tried", id=step["id"], error=describe(error, scope.database_failures))
+                await scope.request("tried", id=step.id, error=describe(error, scope.database_failures))
             raise
-        await scope.request("tried", id=step["id"], output=stored)
+        await scope.request("tried", id=step.id, output=stored)
         return output
 
-    async def _finish(self, step: Reply) -> None:
-        values = [step["input"], step["output"]] if step["phase"] == "confirm" else [step["input"]]
+    async def _finish(self, step: StepJob) -> None:
+        values = [step.input, step.output] if step.phase == "confirm" else [step.input]
         with outside():
-            context = StepContext(step["id"], step["key"])
-            await self._invoke(self._handlers[step["phase"]], context, *map(json.loads, values))
+            context = StepContext(step.id, step.key)
+            await self._invoke(self._handlers[step.phase], context, *map(json.loads, values))
 
 
 class Step[Input, Output](_BaseStep):
@@ -115,9 +116,9 @@ async def guard(
         input=to_json(input),
         timeout_ms=to_milliseconds(timeout),
     )
-    if "output" in reply:
+    if reply.output is not None:
         agent.release(channel)
-        return json.loads(reply["output"])
+        return json.loads(reply.output)
     scope = Scope(agent, channel, "barrier", reply, handler_database=database)
     may_have_committed = False
     try:
@@ -133,11 +134,11 @@ async def guard(
             if not may_have_committed:
                 raise error from None
             reply = _unconfirmed(lost)
-        if reply.get("error") == "in_doubt":
+        if reply.error == "in_doubt":
             raise in_doubt_from_reply(reply) from error
         # A reply without an error means that a concurrent duplicate has done the work.
-        if "error" in reply:
-            raise Ending.parse(reply).choose_error(error)  # noqa: B904
+        if reply.error:
+            raise choose_error(reply, error)  # noqa: B904
     except BaseException:
         channel.stream.close()
         raise
@@ -147,14 +148,14 @@ async def guard(
             reply = await scope.end()
         except AgentLostError as lost:
             reply = _unconfirmed(lost)
-        if "error" in reply:
-            raise in_doubt_from_reply(reply) if reply["error"] == "in_doubt" else from_reply(reply)
-    return json.loads(reply["output"])
+        if reply.error:
+            raise in_doubt_from_reply(reply) if reply.error == "in_doubt" else from_reply(reply)
+    return json.loads(reply.output or "null")
 
 
 def _unconfirmed(cause: AgentLostError) -> Reply:
     """Return what stands for the missing reply to a handler's commit."""
-    return {"error": "in_doubt", "status": 503, "message": f"the handler may have committed: {cause}"}
+    return Reply(error="in_doubt", status=503, message=f"the handler may have committed: {cause}")
 
 
 def to_json(value: object) -> str:

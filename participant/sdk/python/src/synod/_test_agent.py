@@ -9,16 +9,16 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, cast
 
-from ._agent import Agent, AgentLostError, Channel, Reply
+from ._agent import Agent, AgentLostError, Channel
 from ._context import ambient_scope, in_scope, is_managing_branch, require, setting
 from ._database import Branch, Database, Hook
 from ._errors import REPEATED_BY_PROXIES, describe
 from ._io import Asyncio, run
 from ._publish import PublishOptions, encode_key, encode_message
+from ._reply import Fields, Message, Reply, parse_reply
 from ._stand_in import Completion
 from ._steps import Phase
 from ._transaction import VOTES_HEADER
-from ._workers import Message
 
 # These are the defaults and limits of the real agent.
 DEFAULT_DEADLINE_MS = 30_000
@@ -125,26 +125,29 @@ class MemoryChannel(Channel):
         self.undo_actions: list[Callable[[], None]] = []
         self._memory = memory
         self._agent = agent
-        self._opening: Reply = {}
+        self._opening: Fields = {}
         self._gtid: str | None = None
         self._is_callee = False
         self._deadline = float("inf")
         self._completions: list[Completion] = []
         # For each call, try and so on, why it prevents the commit.
-        self._failures: dict[str, Reply] = {}
+        self._failures: dict[str, Fields] = {}
         self._steps: dict[str, TriedStep] = {}
         self._call_targets: dict[str, str] = {}
         self._fencing_tokens: dict[str, int] = {}
         # A failed call has no votes, which would show whether its callee has run a step.
         self._may_have_run_step = False
         self._barrier_output = "null"
-        self._decision: Reply | None = None
+        self._decision: Fields | None = None
 
     @property
     def _is_read_only(self) -> bool:
         return self._opening.get("mode") == "read_only"
 
     async def exchange(self, op: str, timeout: float, /, **fields: Any) -> Reply:
+        return parse_reply(await self.answer(op, fields))
+
+    async def answer(self, op: str, fields: Fields) -> Fields:
         if self._is_lost or self._memory.is_stopped:
             raise AgentLostError("the test mode has ended, or this scope was interrupted")
         if op == "next":
@@ -167,7 +170,7 @@ class MemoryChannel(Channel):
         self._completions.append(complete_once)
         return complete_once
 
-    async def after_prepare(self, undone: Reply) -> None:
+    async def after_prepare(self, undone: Fields) -> None:
         # Only a real agent learns whether a call has written.
         if undone.keys() & {"steps", "databases"}:
             message = (
@@ -206,7 +209,7 @@ class MemoryChannel(Channel):
         else:
             run(abort())
 
-    def _on_begin(self, request: Reply) -> Reply:
+    def _on_begin(self, request: Fields) -> Fields:
         timeout_ms = min(request.get("deadline_ms", DEFAULT_DEADLINE_MS), request.get("timeout_ms", float("inf")))
         self._gtid = str(uuid.uuid4())
         # A call carries no header here, so a route that begins during a call is taken for its callee.
@@ -217,35 +220,35 @@ class MemoryChannel(Channel):
     def open_job(self, timeout_ms: int | None, *, is_transactional: bool) -> Reply:
         """Open a handler's scope, and return the reply to `next` without its job."""
         if is_transactional:
-            return self._on_begin({"deadline_ms": timeout_ms or DEFAULT_HANDLER_TIMEOUT_MS})
-        return self._open({"op": "next"}, timeout_ms)
+            return parse_reply(self._on_begin({"deadline_ms": timeout_ms or DEFAULT_HANDLER_TIMEOUT_MS}))
+        return parse_reply(self._open({"op": "next"}, timeout_ms))
 
-    def _open(self, request: Reply, timeout_ms: int | None) -> Reply:
+    def _open(self, request: Fields, timeout_ms: int | None) -> Fields:
         """Open a scope, and return the fields that the replies of all kinds of scope have."""
         timeout_ms = timeout_ms or DEFAULT_HANDLER_TIMEOUT_MS
         self._opening = request
         self._deadline = time.monotonic() + timeout_ms / 1000
         return {"timeout_ms": timeout_ms}
 
-    def _on_join(self, request: Reply) -> Reply:
+    def _on_join(self, request: Fields) -> Fields:
         message = "the request carries a real transaction, but this process is in Synod's test mode and cannot vote"
         return _failure(message, status=400)
 
-    def _on_branch(self, request: Reply) -> Reply:
+    def _on_branch(self, request: Fields) -> Fields:
         # On PostgreSQL, the query fails if the work has ignored an error, after which COMMIT would only roll back.
         return {"database": request["database"] or "default", "engine": "local", "begin": [], "end": ["SELECT 1"]}
 
-    def _on_pool_wait(self, request: Reply) -> Reply:
+    def _on_pool_wait(self, request: Fields) -> Fields:
         return {"delay_ms": LOCK_TIMEOUT_MS}
 
-    def _on_call(self, request: Reply) -> Reply:
+    def _on_call(self, request: Fields) -> Fields:
         call = uuid.uuid4().hex
         self._failures[call] = _failure(f"the call {request['target']} has not finished", status=409)
         self._call_targets[call] = request["target"]
         self._memory.running_calls.add(call)
         return {"call": call, "headers": {}, "timeout_ms": round((self._deadline - time.monotonic()) * 1000)}
 
-    def _on_result(self, request: Reply) -> Reply:
+    def _on_result(self, request: Fields) -> Fields:
         target = self._call_targets[request["call"]]
         self._memory.running_calls.discard(request["call"])
         self._failures.pop(request["call"], None)
@@ -256,13 +259,13 @@ class MemoryChannel(Channel):
             self._may_have_run_step |= not error.get("unsent")
         return {}
 
-    def _on_discard(self, request: Reply) -> Reply:
+    def _on_discard(self, request: Fields) -> Fields:
         if request["call"] not in self._call_targets:
             return _failure(f"this transaction has no call {request['call']}")
         self._failures.pop(request["call"], None)
         return {}
 
-    def _on_try(self, request: Reply) -> Reply:
+    def _on_try(self, request: Fields) -> Fields:
         step = TriedStep(self._agent, request["step"], request["input"])
         if self._gtid is None or self._is_read_only:
             self._failures[step.id] = _failure("only a transaction that may write can run a step")
@@ -272,7 +275,7 @@ class MemoryChannel(Channel):
         self._failures[step.id] = _failure(f"the try of {step.name} has not finished", status=409)
         return {"id": step.id, "key": f"{step.id}-try"}
 
-    def _on_tried(self, request: Reply) -> Reply:
+    def _on_tried(self, request: Fields) -> Fields:
         step = self._steps[request["id"]]
         del self._failures[step.id]
         step.output = request.get("output")
@@ -280,22 +283,22 @@ class MemoryChannel(Channel):
             self._failures[step.id] = _failure_for(error, f"the try of {step.name} failed", status=409)
         return {}
 
-    def _on_lock(self, request: Reply) -> Reply:
+    def _on_lock(self, request: Fields) -> Fields:
         if self._is_callee or self._is_read_only:
             return _failure("only the initiator of a transaction that may write can take a lock")
         return {"token": str(self._fencing_tokens.setdefault(request["name"], next(self._memory.fencing_tokens)))}
 
-    def _on_resolve(self, request: Reply) -> Reply:
+    def _on_resolve(self, request: Fields) -> Fields:
         if request["gtid"] in self._memory.unresolvable:
             self._memory.unresolvable.remove(request["gtid"])
             return _failure("the test has withheld the outcome")
         return {"outcome": self._memory.outcomes.get(request["gtid"], "aborted")}
 
-    def _on_retry(self, request: Reply) -> Reply:
+    def _on_retry(self, request: Fields) -> Fields:
         limit = min(request["max_attempts"], MAX_ATTEMPTS_AFTER_STEP if request["ran_step"] else float("inf"))
         return {"delay_ms": 0} if request["attempts"] < limit else {}
 
-    def _on_barrier(self, request: Reply) -> Reply:
+    def _on_barrier(self, request: Fields) -> Fields:
         phase = request["phase"]
         record = self._memory.barriers.get(request["id"])
         if record is None and phase == "cancel":
@@ -307,11 +310,11 @@ class MemoryChannel(Channel):
             return {"output": record.output if phase == "try" else "null"}
         return {"lock_timeout_ms": LOCK_TIMEOUT_MS, **self._open(request, request["timeout_ms"])}
 
-    def _on_output(self, request: Reply) -> Reply:
+    def _on_output(self, request: Fields) -> Fields:
         self._barrier_output = request["output"]
         return {"end": self._on_branch({"database": None})["end"]}
 
-    async def _on_end(self, error: Reply | None) -> Reply:
+    async def _on_end(self, error: Fields | None) -> Fields:
         if self._decision is None:
             with contextlib.suppress(Exception):
                 await self._decide(error)
@@ -322,7 +325,7 @@ class MemoryChannel(Channel):
             reply["headers"] = {VOTES_HEADER: ABORT_VOTE}
         return reply
 
-    async def _decide(self, error: Reply | None) -> None:
+    async def _decide(self, error: Fields | None) -> None:
         """Set the reply to `end`, and complete the local transactions. Raise the database's error if that fails."""
         self._memory.running_calls.difference_update(self._call_targets)
         failure = self._find_failure(error)
@@ -344,7 +347,7 @@ class MemoryChannel(Channel):
         finally:
             self._apply(is_committed)
 
-    def _find_failure(self, error: Reply | None) -> Reply | None:
+    def _find_failure(self, error: Fields | None) -> Fields | None:
         if time.monotonic() >= self._deadline:
             return _failure("the deadline has expired", status=504) | {"reason": "deadline"}
         failed_part = next(iter(self._failures.values()), None)
@@ -381,11 +384,11 @@ class MemoryChannel(Channel):
             memory.barriers.setdefault(self._opening["id"], record).phase = phase
 
 
-def _failure(message: str, *, error: str = "failed", status: int = 500) -> Reply:
+def _failure(message: str, *, error: str = "failed", status: int = 500) -> Fields:
     return {"error": error, "message": message, "status": 503 if error == "retry" else status}
 
 
-def _failure_for(error: Reply, context: str, *, status: int = 500) -> Reply:
+def _failure_for(error: Fields, context: str, *, status: int = 500) -> Fields:
     is_retryable = error.get("retryable") or error.get("code") in CONFLICT_CODES
     return _failure(f"{context}: {error['message']}", error="retry" if is_retryable else "failed", status=status)
 

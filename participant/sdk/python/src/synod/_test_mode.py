@@ -9,9 +9,10 @@ from ._errors import UsageError, from_reply
 from ._guard import registered_databases
 from ._io import run
 from ._publish import OutgoingMessage, PublishOptions, options_of
+from ._reply import Message, StepJob
 from ._stand_in import stand_in, stand_ins
 from ._test_agent import MemoryAgent, new_message
-from ._workers import Job, Message, Subscription, run_job
+from ._workers import Job, Subscription, run_job
 
 Pending = Coroutine[Any, Any, None]
 
@@ -129,7 +130,8 @@ class TestMode:
 
         async def finish() -> None:
             for step in [step for step in self._memory.due_steps if step.agent is client._agent]:
-                job = {**vars(step), "key": f"{step.id}-{step.phase}", "headers": {}}
+                key, output = f"{step.id}-{step.phase}", step.output or "null"
+                job = StepJob(id=step.id, phase=step.phase, key=key, input=step.input, output=output, headers={})
                 await self._run(client, _subscription(client, "step", step.name), job)
                 self._memory.due_steps.remove(step)
 
@@ -162,7 +164,7 @@ class TestMode:
         except BaseException as error:
             await scope.end(error)
             raise
-        if "error" in (reply := await scope.end()):
+        if (reply := await scope.end()).error:
             raise from_reply(reply)
         await scope.after_commit()
 

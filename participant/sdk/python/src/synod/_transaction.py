@@ -5,11 +5,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from typing import Any, Protocol
 from uuid import UUID
 
-from ._agent import Reply
 from ._context import require
 from ._errors import AbortedError, UsageError, causes, describe, is_unsent, not_in_transaction
 from ._io import invoke, invoke_async, run
 from ._outcome import Outcome
+from ._reply import Reply
 from ._scope import Scope
 
 VOTES_HEADER = "synod-votes-bin"
@@ -24,10 +24,10 @@ class _BaseCall:
         self._scope = scope
         self._is_finished = False
         scope.ran_step = True
-        self.id: str = reply["call"]
-        self.headers: dict[str, str] = reply["headers"]
+        self.id: str = reply.call
+        self.headers: dict[str, str] = reply.headers
         """The headers to add to the request."""
-        self.timeout: float = max(reply["timeout_ms"], 1) / 1000
+        self.timeout: float = max(reply.timeout_ms, 1) / 1000
         """The seconds until the transaction's deadline."""
 
     async def _report(self, **result: Any) -> None:

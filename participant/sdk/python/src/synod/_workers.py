@@ -1,54 +1,26 @@
 """Pulls messages, confirms and cancels from the agent. A waiting worker holds no database connection."""
 
-import base64
-import json
 import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from typing import Any
 
-from ._agent import POLL_TIMEOUT, RECONNECT_DELAY, TIMEOUT, Agent, Channel, Reply, to_milliseconds
+from ._agent import POLL_TIMEOUT, RECONNECT_DELAY, TIMEOUT, Agent, Channel, to_milliseconds
 from ._context import enclosing_transactions
 from ._enlistment import logger
 from ._errors import SynodError
 from ._hung_handlers import RunningHandlers, Watchdog
 from ._initiator import run_attempt
 from ._opening import check_opening
+from ._reply import Fields, Message, Reply, StepJob
 from ._scope import Kind, Scope
 from ._tracing import continue_trace
 
 # How many seconds pass between two checks of whether the workers have started or stopped.
 STATE_POLL_DELAY = 0.01
 
-
-@dataclass(frozen=True, kw_only=True)
-class Message:
-    source: str
-    id: str
-    """Unique within the source. Use it as the idempotency key of effects outside the database."""
-    topic: str
-    key: bytes
-    body: bytes
-    headers: Mapping[str, str]
-    time: datetime | None
-    attempt: int
-
-    def json(self) -> Any:
-        return json.loads(self.body)
-
-
-def _decode_message(message: Reply) -> Message:
-    time_ms = message["time_ms"]
-    return Message(
-        key=base64.b64decode(message["key"]),
-        time=None if time_ms is None else datetime.fromtimestamp(time_ms / 1000, UTC),
-        **{name: message[name] for name in ("source", "id", "topic", "body", "headers", "attempt")},
-    )
-
-
-# The messages of one local transaction, or the field `step` of a reply.
-Job = list[Message] | Reply
+# The messages of one local transaction, or a confirm or cancel.
+Job = list[Message] | StepJob
 
 
 @dataclass(frozen=True)
@@ -61,9 +33,9 @@ class Subscription:
     is_transactional: bool = False
     running: RunningHandlers = field(default_factory=RunningHandlers)
 
-    def request(self) -> Reply:
+    def request(self) -> Fields:
         """Return the fields of `subscribe`."""
-        fields: Reply = {**self.fields, "timeout_ms": to_milliseconds(self.timeout)}
+        fields: Fields = {**self.fields, "timeout_ms": to_milliseconds(self.timeout)}
         if self.is_batch:
             fields["batch"] = True
         if self.is_transactional:
@@ -133,9 +105,9 @@ class Worker:
 
     async def _serve(self, channel: Channel) -> None:
         self._channel = channel
-        reply: Reply = {}
+        reply = Reply()
         try:
-            while (job := _job_of(reply)) or not self._is_stopping:
+            while (job := reply.messages or reply.step) or not self._is_stopping:
                 if job:
                     reply = await self._handle(self._subscription.open_scope(self._agent, channel, reply), job)
                 else:
@@ -173,7 +145,7 @@ class Worker:
             raise _ReplacedError
         self.is_active = True
         if scope.kind == "initiator":
-            return {}
+            return Reply()
         if failure is not None:
             return await scope.end(failure)
         await scope.after_commit()
@@ -225,23 +197,18 @@ async def run_job(scope: Scope, job: Job, handle: Callable[[], Awaitable[object]
 
 
 def _identities_of(job: Job) -> list[Hashable]:
-    return [(message.source, message.id) for message in job] if isinstance(job, list) else [job["key"]]
-
-
-def _job_of(reply: Reply) -> Job | None:
-    messages = reply.get("messages")
-    return [_decode_message(message) for message in messages] if messages else reply.get("step")
+    return [(message.source, message.id) for message in job] if isinstance(job, list) else [job.key]
 
 
 def _describe(job: Job) -> str:
     if not isinstance(job, list):
-        return str(job["id"])
+        return job.id
     return job[0].id if len(job) == 1 else f"a batch of {len(job)} messages of {job[0].topic}"
 
 
 def _trace_headers_of(job: Job) -> Mapping[str, str]:
     """A span has one parent, so a batch continues a trace only if all of its messages have the same."""
     if not isinstance(job, list):
-        return dict(job["headers"])
+        return job.headers
     parents = {message.headers.get("traceparent") for message in job}
     return job[0].headers if len(parents) == 1 else {}

@@ -10,10 +10,11 @@ import shutil
 import subprocess
 from collections.abc import Iterable, Iterator, Mapping
 
-from ._agent import TIMEOUT, Agent, Reply
+from ._agent import TIMEOUT, Agent
 from ._errors import SynodError, UsageError
 from ._incoming import CONTEXT_HEADER
 from ._io import Blocking, run
+from ._reply import Fields
 from ._scope import END_GRACE
 from ._settings import variable
 from ._stand_in import stand_in
@@ -61,7 +62,7 @@ def vote(headers: Mapping[str, str], *, method: str = "POST") -> dict[str, str]:
         return {}
     channel, _ = run(Agent(Blocking(), None, None).open("join", TIMEOUT, method=method, headers=context))
     with contextlib.closing(channel.stream):
-        return dict(run(channel.request("end", END_GRACE, branches={}))["headers"])
+        return run(channel.request("end", END_GRACE, branches={})).headers
 
 
 class TestCall:
@@ -73,7 +74,7 @@ class TestCall:
     def __init__(self, headers: dict[str, str]) -> None:
         self.headers = headers
         """The headers to add to the request."""
-        self._result: Reply | None = None
+        self._result: Fields | None = None
 
     def complete(self, status: int, headers: Mapping[str, str]) -> None:
         """Report the response."""
@@ -90,11 +91,11 @@ def caller(*, method: str = "POST") -> Iterator[TestCall]:
     channel, _ = run(Agent(Blocking(), None, None).open("begin", TIMEOUT, elapsed_ms=0))
     with contextlib.closing(channel.stream):
         opening = run(channel.request("call", TIMEOUT, method=method, target="the route under test", branches={}))
-        call = TestCall(opening["headers"])
+        call = TestCall(opening.headers)
         yield call
         if call._result is None:
             raise UsageError("the call has no response; pass its status and headers to `complete`")
-        run(channel.request("result", TIMEOUT, call=opening["call"], **call._result))
+        run(channel.request("result", TIMEOUT, call=opening.call, **call._result))
         end = channel.request if 200 <= call._result["status"] < 300 else channel.exchange
         run(end("end", END_GRACE, branches={}, error=None))
 
