@@ -62,8 +62,8 @@ final class Agent {
             Channel channel = reused == null ? connect() : reused;
             try {
                 Reply reply = channel.request(request, waitMs);
-                if (reply.has("lock_timeout_ms") && channel instanceof RemoteChannel) {
-                    lockTimeoutMs = reply.get("lock_timeout_ms").asLong();
+                if (reply.lockTimeoutMs != null && channel instanceof RemoteChannel) {
+                    lockTimeoutMs = reply.lockTimeoutMs;
                 }
                 return new Opening(channel, reply);
             } catch (AgentLostException lost) {
@@ -111,7 +111,8 @@ final class Agent {
         while (true) {
             try {
                 Reply reply = request(new Request("resolve").with("gtid", gtid), Channel.END_GRACE_MS);
-                return reply.get("outcome").asString().equals("committed");
+                if (reply.outcome == null) throw new AgentLostException("the reply to `resolve` has no outcome");
+                return reply.outcome == Scope.Outcome.COMMITTED;
             } catch (RetryableException | InDoubtException error) {
                 boolean hasTimedOut = Timers.elapsedMs(beganAtNs) > RESOLVE_TIMEOUT_MS;
                 if (hasTimedOut || !Timers.sleep(RESOLVE_DELAY_MS)) throw new InDoubtException(gtid, error);
@@ -180,12 +181,11 @@ final class Agent {
         Reply hello =
                 channel.request(new Request("hello").with("version", VERSION).with("nonce", nonce), Channel.TIMEOUT_MS);
         if (token == null) return;
-        String nonces = ":" + nonce + ":" + hello.get("nonce").asString();
+        String nonces = ":" + nonce + ":" + hello.nonce;
         Reply reply = channel.request(
                 new Request("authenticate").with("proof", proof(token, "sdk" + nonces)), Channel.TIMEOUT_MS);
         if (!MessageDigest.isEqual(
-                reply.get("proof").asString().getBytes(UTF_8),
-                proof(token, "agent" + nonces).getBytes(UTF_8))) {
+                reply.proof.getBytes(UTF_8), proof(token, "agent" + nonces).getBytes(UTF_8))) {
             throw new UsageException("the process at the agent's address does not know the token");
         }
     }

@@ -52,8 +52,7 @@ final class Branch {
     /** Null until the branch is enlisted. */
     private ScriptRunner runner;
 
-    /** The latest reply that has an end script. */
-    private Reply endReply;
+    private List<String> endScript;
 
     private int isolation = DEFAULT_ISOLATION;
     // The connection's original settings, which are restored when it returns to the pool.
@@ -117,12 +116,12 @@ final class Branch {
         long timeoutMs = scope.remainingMs();
         try {
             // A branch that the agent will reject must not wait for a connection, since its callers may hold them all.
-            Reply scripts = scope.enlistments.isRejected(pool) ? scope.enlistments.takeScripts(this) : null;
+            Reply.Scripts scripts = scope.enlistments.isRejected(pool) ? scope.enlistments.takeScripts(this) : null;
             setIsolation(level);
             if (scripts == null) scripts = scope.enlistments.takeScripts(this);
-            database = scripts.get("database").asString();
+            database = scripts.database();
             runner = new ScriptRunner(connection, scripts);
-            endReply = scripts;
+            endScript = scripts.end();
             state = State.ENLISTED;
             if (runner.isPostgres) {
                 // The script overrides this, but nothing can be written after a stray ROLLBACK.
@@ -173,7 +172,7 @@ final class Branch {
 
     /** Takes the end script from the reply to {@code output}. */
     void replaceEndScript(Reply reply) {
-        endReply = reply;
+        endScript = reply.end;
     }
 
     /** Closes the work's statements, and releases a connection that was never enlisted. */
@@ -188,7 +187,7 @@ final class Branch {
 
     void end() throws SQLException {
         borrow();
-        receipt = runner.end(endReply);
+        receipt = runner.end(endScript);
         state = State.ENDED;
     }
 

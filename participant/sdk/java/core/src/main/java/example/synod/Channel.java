@@ -36,7 +36,7 @@ abstract class Channel {
 
     /**
      * Returns the reply, even if it is an error. If no reply arrives, or one to another request does, it closes the
-     * channel. Each of the reply's {@code messages} has its {@code body}.
+     * channel.
      */
     abstract Reply exchange(Request request, long waitMs);
 
@@ -47,28 +47,17 @@ abstract class Channel {
 
     Reply request(Request request, long waitMs) {
         Reply reply = exchange(request, waitMs);
-        if (ErrorKind.of(reply) == ErrorKind.IN_DOUBT) {
-            throw new InDoubtException(
-                    (String) request.fields.get("gtid"), reply.get("message").asString());
+        if (reply.error == ErrorKind.IN_DOUBT) {
+            throw new InDoubtException((String) request.fields.get("gtid"), reply.message);
         }
-        if (reply.has("error")) throw failure(reply, null);
+        if (reply.error != ErrorKind.NONE) throw failure(reply, null);
         return reply;
     }
 
-    static Map<String, String> headers(Reply reply) {
-        Reply fields = reply.get("headers");
-        Map<String, String> headers = new HashMap<>();
-        for (String name : fields.fieldNames())
-            headers.put(name, fields.get(name).asString());
-        return headers;
-    }
-
     static AbortedException failure(Reply reply, Throwable cause) {
-        String message = reply.get("message").asString();
-        String reason = reply.get("reason").asString(null);
-        if (OverlapException.REASON.equals(reason)) return new OverlapException(message, cause);
-        if (ErrorKind.of(reply) == ErrorKind.RETRY) return new RetryableException(message, reason, cause);
-        return new AbortedException(message, reply.get("status").asInt(), reason, cause);
+        if (OverlapException.REASON.equals(reply.reason)) return new OverlapException(reply.message, cause);
+        if (reply.error == ErrorKind.RETRY) return new RetryableException(reply.message, reply.reason, cause);
+        return new AbortedException(reply.message, reply.status, reply.reason, cause);
     }
 
     /** Returns an error as the agent takes it. The agent classifies a database's codes. */

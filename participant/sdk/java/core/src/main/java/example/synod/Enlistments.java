@@ -17,7 +17,9 @@ final class Enlistments {
     private record Enlistment(Branch branch, long startUs) {}
 
     private final Scope scope;
-    private final Reply offers;
+    /** Null in a scope whose branches the agent does not track. */
+    private final Map<String, Reply.Scripts> offers;
+
     private final long openedAtNs = System.nanoTime();
     private final Map<String, Enlistment> byDatabase = new HashMap<>();
     /** The databases on which the agent is known to reject a branch. */
@@ -30,8 +32,8 @@ final class Enlistments {
 
     Enlistments(Scope scope, Reply opening) {
         this.scope = scope;
-        this.offers = opening.get("branches");
-        this.rejected = opening.get("rejected").asStrings();
+        this.offers = opening.branches;
+        this.rejected = opening.rejected;
     }
 
     void declareKey(String key) {
@@ -40,8 +42,7 @@ final class Enlistments {
                 throw new UsageException("independentBy was called after the scope had used a database; "
                         + "call it before the first statement");
             }
-            Reply reply = scope.request(new Request("independent").with("key", key));
-            rejected = reply.get("rejected").asStrings();
+            rejected = scope.request(new Request("independent").with("key", key)).rejected;
             return null;
         });
     }
@@ -51,18 +52,18 @@ final class Enlistments {
         return name != null && rejected.contains(name);
     }
 
-    Reply takeScripts(Branch branch) {
+    Reply.Scripts takeScripts(Branch branch) {
         String name = databaseOf(branch.pool);
         return scope.exclusively(() -> {
             if (byDatabase.containsKey(name)) {
                 throw new UsageException("this scope has enlisted another connection to the database of " + branch.pool
                         + "; use that one, or name the other database");
             }
-            boolean isOffered = name != null && offers.has(name) && !rejected.contains(name);
+            boolean isOffered = offers != null && offers.get(name) != null && !rejected.contains(name);
             boolean haveOffersExpired = hasCalled || Timers.elapsedMs(openedAtNs) >= OFFER_LIFETIME_MS;
-            Reply scripts = isOffered && !haveOffersExpired
+            Reply.Scripts scripts = isOffered && !haveOffersExpired
                     ? offers.get(name)
-                    : scope.request(scope.branchRequest(branch.pool));
+                    : scope.request(scope.branchRequest(branch.pool)).scripts;
             byDatabase.put(name, new Enlistment(branch, TimeUnit.NANOSECONDS.toMicros(System.nanoTime() - openedAtNs)));
             return scripts;
         });
@@ -103,7 +104,7 @@ final class Enlistments {
     }
 
     private Map<String, Object> report(boolean isForLock) {
-        if (!offers.isPresent()) return null;
+        if (offers == null) return null;
         Map<String, Object> reports = new HashMap<>();
         byDatabase.forEach((database, enlistment) -> {
             Map<String, Object> report = new HashMap<>(Map.of("start_us", enlistment.startUs));
@@ -116,7 +117,7 @@ final class Enlistments {
 
     /** Returns null if the pool names no database, and the agent has not offered exactly one. */
     private String databaseOf(RegisteredPool pool) {
-        List<String> offered = offers.fieldNames();
-        return pool.database == null && offered.size() == 1 ? offered.get(0) : pool.database;
+        boolean hasOneOffer = offers != null && offers.size() == 1;
+        return pool.database == null && hasOneOffer ? offers.keySet().iterator().next() : pool.database;
     }
 }

@@ -7,8 +7,8 @@ enum ErrorKind {
     FAILED,
     IN_DOUBT;
 
-    static ErrorKind of(Reply reply) {
-        return switch (reply.get("error").asString()) {
+    static ErrorKind of(String name) {
+        return switch (name) {
             case "" -> NONE;
             case "retry" -> RETRY;
             case "in_doubt" -> IN_DOUBT;

@@ -84,16 +84,12 @@ final class HookRunner {
     }
 
     private Outcome awaitOutcome(String gtid, Reply ending) {
-        Request request =
-                new Request("await_commit").with("ticket", ending.get("ticket").asString());
-        long timeoutMs = ending.get("timeout_ms").asLong();
+        Request request = new Request("await_commit").with("ticket", ending.ticket);
         long beganAtNs = System.nanoTime();
-        while (Timers.elapsedMs(beganAtNs) < timeoutMs) {
+        while (Timers.elapsedMs(beganAtNs) < ending.timeoutMs) {
             try {
-                String outcome =
-                        agent.request(request, POLL_TIMEOUT_MS).get("outcome").asString();
-                if (outcome.equals("committed")) return Outcome.COMMITTED;
-                if (outcome.equals("aborted")) return Outcome.ABORTED;
+                Outcome outcome = agent.request(request, POLL_TIMEOUT_MS).outcome;
+                if (outcome != null) return outcome;
             } catch (SynodException error) {
                 Synod.LOG.log(Level.DEBUG, "cannot get the outcome of " + gtid, error);
                 if (!Timers.sleep(RECONNECT_DELAY_MS)) break;

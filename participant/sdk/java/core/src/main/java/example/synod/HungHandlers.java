@@ -113,10 +113,9 @@ final class HungHandlers {
     }
 
     private static List<List<String>> identitiesOf(Reply job) {
-        if (job.has("step")) return List.of(List.of(job.get("step").get("key").asString()));
-        return job.get("messages").asList().stream()
-                .map(message -> List.of(
-                        message.get("source").asString(), message.get("id").asString()))
+        if (job.step != null) return List.of(List.of(job.step.context().idempotencyKey()));
+        return job.messages.stream()
+                .map(message -> List.of(message.source(), message.id()))
                 .toList();
     }
 }

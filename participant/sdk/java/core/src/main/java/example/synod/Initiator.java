@@ -82,8 +82,8 @@ final class Initiator {
         try {
             Agent.Opening opening = sendWithBackoff(() -> retryRequest(error));
             synod.agent.release(opening.channel());
-            Reply delayMs = opening.reply().get("delay_ms");
-            return delayMs.isPresent() && Timers.sleep(delayMs.asLong());
+            Long delayMs = opening.reply().delayMs;
+            return delayMs != null && Timers.sleep(delayMs);
         } catch (AbortedException unanswered) {
             error.addSuppressed(unanswered);
             return false;

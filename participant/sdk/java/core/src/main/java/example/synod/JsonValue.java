@@ -1,20 +1,22 @@
 package example.synod;
 
 import java.util.Base64;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.function.Function;
 
 /**
- * A reply of the agent, or a part of one.
+ * A line of the protocol, or a part of one.
  *
  * @param value the decoded JSON, which is null for an absent field too
  */
-record Reply(Object value) {
-    static final Reply ABSENT = new Reply(null);
+record JsonValue(Object value) {
+    private static final JsonValue ABSENT = new JsonValue(null);
 
-    Reply get(String field) {
-        return value instanceof Map<?, ?> fields ? new Reply(fields.get(field)) : ABSENT;
+    JsonValue get(String field) {
+        return value instanceof Map<?, ?> fields ? new JsonValue(fields.get(field)) : ABSENT;
     }
 
     /** Adds a field that has arrived outside the JSON. */
@@ -31,19 +33,30 @@ record Reply(Object value) {
         return value != null;
     }
 
+    /** Returns null if the value is absent. */
+    <T> T map(Function<JsonValue, T> parser) {
+        return isPresent() ? parser.apply(this) : null;
+    }
+
     List<String> fieldNames() {
         if (!(value instanceof Map<?, ?> fields)) return List.of();
         return fields.keySet().stream().map(String.class::cast).toList();
     }
 
-    List<Reply> asList() {
+    List<JsonValue> asList() {
         if (!(value instanceof List<?> elements)) return List.of();
-        return elements.stream().map(Reply::new).toList();
+        return elements.stream().map(JsonValue::new).toList();
     }
 
     List<String> asStrings() {
         if (!(value instanceof List<?> elements)) return List.of();
         return elements.stream().map(String.class::cast).toList();
+    }
+
+    Map<String, String> asStringMap() {
+        Map<String, String> strings = new HashMap<>();
+        for (String name : fieldNames()) strings.put(name, get(name).asString());
+        return strings;
     }
 
     /** Returns the empty string if the value is absent. */
@@ -64,8 +77,8 @@ record Reply(Object value) {
         return Math.toIntExact(asLong());
     }
 
-    boolean asBoolean(boolean ifAbsent) {
-        return value instanceof Boolean flag ? flag : ifAbsent;
+    boolean asBoolean() {
+        return Boolean.TRUE.equals(value);
     }
 
     /** Accepts base64, and the raw bytes of a message's body. */

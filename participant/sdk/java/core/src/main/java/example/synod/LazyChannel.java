@@ -46,7 +46,7 @@ final class LazyChannel extends Channel {
 
     @Override
     Reply exchange(Request request, long waitMs) {
-        Reply fields = new Reply(request.fields);
+        JsonValue fields = new JsonValue(request.fields);
         String op = fields.get("op").asString();
         if (op.equals("branch")) return replyToBranch(fields);
         if (op.equals("end") && hasExpired()) {
@@ -74,14 +74,14 @@ final class LazyChannel extends Channel {
         if (channel != null) channel.close();
     }
 
-    private Reply replyToBranch(Reply fields) {
+    private Reply replyToBranch(JsonValue fields) {
         String database = fields.get("database").asString();
         var scripts = new ReadOnlyScripts(database, gtid, ++branchCount, remainingMs(), lockTimeoutMs);
         return scripts.forEngine(fields.get("engine").asString());
     }
 
     /** Opens the scope at the agent if that should get the request. Otherwise returns the reply. */
-    private Reply replyOrOpen(String op, Reply fields) {
+    private Reply replyOrOpen(String op, JsonValue fields) {
         if (op.equals("independent") && !begin.fields.containsKey("key")) {
             begin.with("key", fields.get("key").asString());
             return new Reply(Map.of());
@@ -92,7 +92,7 @@ final class LazyChannel extends Channel {
             return new Reply(Map.of("delay_ms", REPORT_DELAY_MS));
         }
         if (op.equals("end")) {
-            Reply error = fields.get("error");
+            JsonValue error = fields.get("error");
             // Only the agent can tell whether any other error of a database is temporary.
             if (error.has("code") && !isLockTimeout(error) && !hasExpired()) tryToOpen();
             return new Reply(replyToEnd(error));
@@ -101,7 +101,7 @@ final class LazyChannel extends Channel {
         return Reply.ABSENT;
     }
 
-    private Map<String, Object> replyToEnd(Reply error) {
+    private Map<String, Object> replyToEnd(JsonValue error) {
         boolean precedesWork = error.has("enlist_timeout_ms");
         if (hasExpired() && !precedesWork) {
             String message = "the deadline expired before the work finished";
@@ -109,17 +109,17 @@ final class LazyChannel extends Channel {
         }
         if (!error.isPresent()) return Map.of("visible", true);
         String message = error.get("message").asString();
-        if (error.get("overloaded").asBoolean(false)) {
+        if (error.get("overloaded").asBoolean()) {
             return Map.of("error", "retry", "status", 503, "reason", RetryableException.OVERLOAD, "message", message);
         }
         boolean isOutage = precedesWork && (hasExpired() || error.has("code"));
-        if (error.get("retryable").asBoolean(false) || isLockTimeout(error) || isOutage) {
+        if (error.get("retryable").asBoolean() || isLockTimeout(error) || isOutage) {
             return Map.of("error", "retry", "status", 503, "message", message);
         }
         return Map.of("error", "failed", "status", 500, "message", message);
     }
 
-    private static boolean isLockTimeout(Reply error) {
+    private static boolean isLockTimeout(JsonValue error) {
         return error.has("code")
                 && LOCK_TIMEOUT_CODES.contains(error.get("code").asString());
     }

@@ -26,12 +26,12 @@ public final class OutgoingCall {
 
     /** Returns the id for {@link Transaction#discard(String)}. */
     public String id() {
-        return reply.get("call").asString();
+        return reply.call;
     }
 
     /** Returns the headers to add to the request. */
     public Map<String, String> headers() {
-        return Channel.headers(reply);
+        return reply.headers;
     }
 
     /** Returns the time until the transaction's deadline. */

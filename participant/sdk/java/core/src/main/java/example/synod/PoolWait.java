@@ -82,8 +82,8 @@ final class PoolWait {
         Request request =
                 new Request("pool_wait").with("database", pool.database).with("holders", holders);
         try {
-            Reply reply = scope.requestUnlessBusy(request);
-            return reply.isPresent() ? reply.get("delay_ms").asLong() : REPORT_RECHECK_DELAY_MS;
+            Long delayMs = scope.requestUnlessBusy(request).delayMs;
+            return delayMs != null ? delayMs : REPORT_RECHECK_DELAY_MS;
         } catch (RetryableException error) {
             if (scope.kind() == Scope.Kind.CALLEE && "deadlock".equals(error.reason())) pool.slots.reserveForCallees();
             throw error;

@@ -61,15 +61,15 @@ final class RemoteChannel extends Channel {
     private Reply readReplyTo(Request request) throws IOException {
         String line = readLine();
         isPolling = false;
-        Reply reply = new Reply(JSON.decode(line, Object.class));
+        JsonValue reply = new JsonValue(JSON.decode(line, Object.class));
         long replySeq = reply.get("seq").asLong();
         if (replySeq != seq) {
             throw new IOException("request " + seq + " got the reply to request " + replySeq);
         }
-        for (Reply message : reply.get("messages").asList()) {
+        for (JsonValue message : reply.get("messages").asList()) {
             message.put("body", readBytes(message.get("body_bytes").asInt()));
         }
-        return reply;
+        return new Reply(reply.value());
     }
 
     private String readLine() throws IOException {

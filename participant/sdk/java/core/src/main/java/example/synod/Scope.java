@@ -82,7 +82,7 @@ public final class Scope {
     /** Whether a step may have run. Until the reply to {@code end} says otherwise, each call counts as one. */
     volatile boolean ranStep;
     /** The agent's reply to {@code end}. */
-    Ending ending = Ending.ABSENT;
+    Ending ending = new Ending(Reply.ABSENT);
 
     /** Null while the work runs. */
     volatile Outcome outcome;
@@ -304,13 +304,11 @@ public final class Scope {
 
     void enter(Channel channel, Reply opening) {
         this.channel = channel;
-        gtid = opening.get("gtid").asString(null);
-        if (opening.has("lock_timeout_ms")) {
-            lockTimeoutMs = opening.get("lock_timeout_ms").asLong();
-        }
+        gtid = opening.gtid;
+        if (opening.lockTimeoutMs != null) lockTimeoutMs = opening.lockTimeoutMs;
         mayBlockOthers = kind == Kind.CALLEE;
         enlistments = new Enlistments(this, opening);
-        deadlineNs = System.nanoTime() + opening.get("timeout_ms").asLong() * 1_000_000;
+        deadlineNs = System.nanoTime() + opening.timeoutMs * 1_000_000;
         if (kind == Kind.STEP) return;
         ThreadState.get().current = this;
         synod.framework.beforeWork(this);
@@ -320,7 +318,7 @@ public final class Scope {
     void skip(Reply reply) {
         hasEnded = true;
         outcome = Outcome.COMMITTED;
-        ending = Ending.of(reply);
+        ending = new Ending(reply);
         synod.agent.release(channel);
         leave(null);
     }
@@ -658,10 +656,10 @@ public final class Scope {
             return concludeWithoutReply(interruption);
         }
         if (!isJob) synod.agent.release(channel);
-        ranStep = ending.reply().get("ran_step").asBoolean(ranStep);
+        if (ending.reply().ranStep != null) ranStep = ending.reply().ranStep;
         if (ending.error() == ErrorKind.IN_DOUBT && gtid == null) {
             // A handler has committed, and the standby has not confirmed it. There is no gtid to resolve.
-            return new InDoubtException(null, ending.reply().get("message").asString());
+            return new InDoubtException(null, ending.reply().message);
         }
         return failure == null ? concludeSuccess() : concludeFailure(hasExpired);
     }
@@ -677,8 +675,8 @@ public final class Scope {
     private void sendEnd() {
         branches.values().forEach(Branch::release);
         Reply reply = channel.exchange(endRequest(), failure == null ? outcomeWaitMs() : 2 * Channel.TIMEOUT_MS);
-        ending = Ending.of(reply);
-        isVisible = reply.get("visible").asBoolean(false);
+        ending = new Ending(reply);
+        isVisible = reply.isVisible;
     }
 
     private long outcomeWaitMs() {

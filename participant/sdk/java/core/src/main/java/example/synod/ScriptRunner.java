@@ -14,17 +14,15 @@ final class ScriptRunner {
     final boolean isLocal;
 
     private final Connection connection;
-    private final Reply scripts;
-    private final boolean isCompound;
+    private final Reply.Scripts scripts;
     private boolean joinsStatements = true;
     private boolean hasFailed;
 
-    ScriptRunner(Connection connection, Reply scripts) {
+    ScriptRunner(Connection connection, Reply.Scripts scripts) {
         this.connection = connection;
         this.scripts = scripts;
-        this.isPostgres = scripts.get("engine").asString().equals("postgres");
-        this.isLocal = scripts.get("engine").asString().equals("local");
-        this.isCompound = scripts.get("compound").asBoolean(false);
+        this.isPostgres = scripts.engine().equals("postgres");
+        this.isLocal = scripts.engine().equals("local");
     }
 
     /** Returns whether the connection must be destroyed, since it may lead to a former primary. */
@@ -34,23 +32,23 @@ final class ScriptRunner {
 
     void begin(RegisteredPool pool) throws SQLException {
         if (isLocal) return;
-        if (!isPostgres && !isCompound) {
+        if (!isPostgres && !scripts.isCompound()) {
             Boolean known = pool.allowsMultiStatements;
             joinsStatements = known == null ? isAccepted("DO 0; DO 0") : known;
             pool.allowsMultiStatements = joinsStatements;
         }
-        run(statementsOf(scripts.get("begin")));
+        run(scripts.begin());
     }
 
-    /** Runs the end script from a reply, and returns the receipt, or null if the script cannot have one. */
-    String end(Reply reply) throws SQLException {
+    /** Runs an end script, and returns the receipt, or null if the script cannot have one. */
+    String end(List<String> script) throws SQLException {
         if (isLocal) {
             connection.commit();
             return null;
         }
-        List<String> statements = statementsOf(reply.get("end"));
-        boolean hasReceipt = joinsStatements && scripts.has("receipt");
-        if (hasReceipt) statements.add(scripts.get("receipt").asString());
+        List<String> statements = new ArrayList<>(script);
+        boolean hasReceipt = joinsStatements && scripts.receipt() != null;
+        if (hasReceipt) statements.add(scripts.receipt());
         String lastValue = run(statements);
         if (!hasReceipt) return null;
 
@@ -61,7 +59,7 @@ final class ScriptRunner {
 
     /** Undoes the begin script and the work on MySQL. Returns false if the agent has no script for that. */
     boolean rollBack() throws SQLException {
-        List<String> statements = statementsOf(scripts.get("rollback"));
+        List<String> statements = new ArrayList<>(scripts.rollback());
         if (statements.size() < 2) return false;
         // The server rejects this if it has ended the branch itself, as after a deadlock.
         isAccepted(statements.remove(0));
@@ -96,7 +94,7 @@ final class ScriptRunner {
     private String join(List<String> statements) {
         String joined = String.join(";", statements);
         if (isPostgres || statements.size() == 1) return joined;
-        if (isCompound) return "BEGIN NOT ATOMIC " + joined + "; END";
+        if (scripts.isCompound()) return "BEGIN NOT ATOMIC " + joined + "; END";
         return startsWithWrite(joined) ? "DO 0;" + joined : joined;
     }
 
@@ -131,9 +129,5 @@ final class ScriptRunner {
             }
             return lastValue;
         }
-    }
-
-    private static List<String> statementsOf(Reply script) {
-        return new ArrayList<>(script.asStrings());
     }
 }

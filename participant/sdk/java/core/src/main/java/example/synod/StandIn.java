@@ -108,15 +108,15 @@ public abstract class StandIn {
             Synod synod, String field, String name, String database, Map<String, Object> job) {
         var handlers = synod.subscriptionsTo(field, name, database);
         for (Worker.Subscription subscription : handlers) {
-            if (subscription.mode() != Worker.Mode.BATCH
-                    && new Reply(job).get("messages").asList().size() > 1) {
+            Reply parsed = new Reply(job);
+            if (subscription.mode() != Worker.Mode.BATCH && parsed.messages.size() > 1) {
                 throw new UsageException("the consumer of '" + name + "' takes one message at a time; use consume");
             }
             Channel channel = new StandInChannel(this);
             try {
                 Reply opening = channel.request(subscription.request(), Channel.TIMEOUT_MS);
-                subscription.open(synod, channel, opening, new Reply(job)).run(() -> {
-                    subscription.handler().handle(new Reply(job));
+                subscription.open(synod, channel, opening, parsed).run(() -> {
+                    subscription.handler().handle(parsed);
                     return null;
                 });
             } catch (Throwable error) {

@@ -362,16 +362,10 @@ public final class Synod implements AutoCloseable {
         String database = step.database() == null ? null : RegisteredPool.of(step.database()).database;
         subscribe(new Worker.Subscription(
                 Worker.Mode.STEP, name, database, null, step.concurrency(), step.timeout(), reply -> {
-                    Reply job = reply.get("step");
-                    var context = new Step.Context(
-                            job.get("id").asString(), job.get("key").asString());
-                    I input = json.decode(job.get("input").asString(), inputType);
-                    if (job.get("phase").asString().equals("cancel")) {
-                        step.onCancel(context, input);
-                    } else {
-                        O output = json.decode(job.get("output").asString(), outputType);
-                        step.onConfirm(context, input, output);
-                    }
+                    Reply.StepJob job = reply.step;
+                    I input = json.decode(job.input(), inputType);
+                    if (job.isCancel()) step.onCancel(job.context(), input);
+                    else step.onConfirm(job.context(), input, json.decode(job.output(), outputType));
                 }));
         return input -> {
             if (Transaction.current().isEmpty()) {
@@ -388,8 +382,7 @@ public final class Synod implements AutoCloseable {
                         .with("database", database)
                         .with("step", name)
                         .with("input", stored));
-                var context = new Step.Context(
-                        intent.get("id").asString(), intent.get("key").asString());
+                var context = new Step.Context(intent.id, intent.key);
                 scope.savepoints.onTry(context.id());
                 O output = outside(() -> step.onTry(context, decoded));
                 scope.request(new Request("tried").with("id", context.id()).with("output", encode(output, outputType)));
@@ -438,7 +431,7 @@ public final class Synod implements AutoCloseable {
         Scope scope = new Scope(this, Scope.Kind.BARRIER, null, new HashMap<>());
         scope.recorder = recorder;
         Reply opening = scope.open(() -> agent.open(request, BARRIER_TIMEOUT_MS));
-        if (opening.has("output")) {
+        if (opening.output != null) {
             scope.skip(opening);
         } else {
             scope.<T, E>run(() -> {
@@ -447,7 +440,7 @@ public final class Synod implements AutoCloseable {
                 return output;
             });
         }
-        return json.decode(scope.ending.reply().get("output").asString(), outputType);
+        return json.decode(scope.ending.reply().output, outputType);
     }
 
     /** Returns whether a transaction that was in doubt has committed. If it is undecided, it aborts. Tries for 30 s. */
@@ -534,7 +527,7 @@ public final class Synod implements AutoCloseable {
         RegisteredPool pool = RegisteredPool.of(dataSource);
         // The agent records a transactional consumer's message itself.
         RegisteredPool recorder = mode == Worker.Mode.TRANSACTIONAL ? null : pool;
-        Worker.JobHandler decoding = reply -> handler.handle(Worker.messagesOf(reply));
+        Worker.JobHandler decoding = reply -> handler.handle(reply.messages);
         subscribe(new Worker.Subscription(mode, topic, pool.database, recorder, concurrency, timeout, decoding));
     }
 

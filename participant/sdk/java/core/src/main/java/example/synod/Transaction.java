@@ -111,10 +111,7 @@ public final class Transaction {
      * which would hide the previous holder's writes.
      */
     public long lock(String name) {
-        return scope.enlistments
-                .sendLock(new Request("lock").with("name", name))
-                .get("token")
-                .asLong();
+        return scope.enlistments.sendLock(new Request("lock").with("name", name)).token;
     }
 
     /** Lets the transaction commit without a call, none of whose work then takes effect. */

@@ -2,7 +2,6 @@ package example.synod;
 
 import java.lang.System.Logger.Level;
 import java.time.Duration;
-import java.time.Instant;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
@@ -180,7 +179,7 @@ final class Worker {
         subscribed = channel;
         while (!isStopping && !isReplaced()) {
             Reply reply = channel.request(new Request("next"), POLL_TIMEOUT_MS);
-            while (reply.has("messages") || reply.has("step")) reply = handle(channel, reply);
+            while (reply.hasJob()) reply = handle(channel, reply);
         }
     }
 
@@ -213,33 +212,13 @@ final class Worker {
         else setActive(false);
     }
 
-    static List<Message> messagesOf(Reply job) {
-        return job.get("messages").asList().stream().map(Worker::decodeMessage).toList();
-    }
-
-    private static Message decodeMessage(Reply message) {
-        Instant time = message.has("time_ms")
-                ? Instant.ofEpochMilli(message.get("time_ms").asLong())
-                : null;
-        return new Message(
-                message.get("source").asString(),
-                message.get("id").asString(),
-                message.get("topic").asString(),
-                message.get("key").asBytes(),
-                message.get("body").asBytes(),
-                Channel.headers(message),
-                time,
-                message.get("attempt").asInt());
-    }
-
     /** A span has one parent, so a batch continues a trace only if all of its messages have the same. */
     private static Map<String, String> traceHeadersOf(Reply job) {
-        if (job.has("step")) return Channel.headers(job.get("step"));
-        List<Reply> messages = job.get("messages").asList();
-        long parentCount = messages.stream()
-                .map(message -> message.get("headers").get("traceparent"))
+        if (job.step != null) return job.step.headers();
+        long parentCount = job.messages.stream()
+                .map(message -> message.headers().get("traceparent"))
                 .distinct()
                 .count();
-        return parentCount == 1 ? Channel.headers(messages.get(0)) : new HashMap<>();
+        return parentCount == 1 ? new HashMap<>(job.messages.getFirst().headers()) : new HashMap<>();
     }
 }
