@@ -372,17 +372,16 @@ install_sdk-typescript() {
     build_typescript_projects "$SDK_TYPESCRIPT"
 }
 
-# build_typescript_projects DIRECTORY: builds the SDK's tarball in DIRECTORY/sdk, and installs it with the locked packages in
-# DIRECTORY/adapter. Puts Node.js in PATH.
+# build_typescript_projects DIRECTORY: builds the SDK's tarball in DIRECTORY/sdk, and installs it in DIRECTORY/adapter. Both use the
+# packages that the SDK has locked for its tests. Puts Node.js in PATH.
 build_typescript_projects() {
-    local name
     install_node
     copy_node_project participant/sdk/typescript "$1/sdk"
+    cmp -s "$1/sdk"/{package-lock.json,node_modules/.installed} || (
+        cd "$1/sdk" && npm ci --silent --ignore-scripts && cp package-lock.json node_modules/.installed)
+    ln -sfn sdk/node_modules "$1/node_modules"
+    rm -rf "$1/adapter"
     copy_node_project tests/sdk/typescript "$1/adapter"
-    for name in sdk adapter; do
-        cmp -s "$1/$name"/{package-lock.json,node_modules/.installed} || (
-            cd "$1/$name" && npm ci --silent --ignore-scripts && cp package-lock.json node_modules/.installed)
-    done
     env -C "$1/sdk" npm pack --silent
     mkdir -p "$1/adapter/node_modules/synod-sdk"
     tar -xzf "$1"/sdk/*.tgz --strip-components 1 -C "$1/adapter/node_modules/synod-sdk"

@@ -96,7 +96,7 @@ async fn tutorial_works_in_an_empty_project() {
         package: &installed(concat!("sdk/synod-sdk-", env!("CARGO_PKG_VERSION"), ".tgz")),
         prepare: &format!(
             "[ -e package.json ] || {{ echo '{{}}' > package.json; cp {:?} .; }}",
-            installed("adapter/package-lock.json")
+            installed("sdk/package-lock.json")
         ),
         activate: "",
         test_summary: "pass 1",

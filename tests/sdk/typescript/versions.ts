@@ -3,7 +3,7 @@
 import { readFileSync } from 'node:fs';
 
 const installed = (name: string): string =>
-  JSON.parse(readFileSync(new URL(`node_modules/${name}/package.json`, import.meta.url), 'utf8')).version;
+  JSON.parse(readFileSync(new URL(`../node_modules/${name}/package.json`, import.meta.url), 'utf8')).version;
 
 /** Returns the versions for these parts of `INTEGRATION`. */
 export function versions(parts: string[]): Record<string, string> {
