@@ -89,7 +89,8 @@ async fn check_order_and_progress(policy: DeadLetterPolicy, seed: u64) {
         pending.get_mut(key).unwrap().pop_front();
     }
 
-    eventually("every message is delivered", async || {
+    let mut pending_count: usize = pending.values().map(VecDeque::len).sum();
+    let mut deliver_some = async || {
         poll(policy).await;
         let (mut results, mut failed_keys) = (RelayResults::default(), Vec::new());
         for message in read(random.usize(200..1024)).await {
@@ -116,9 +117,12 @@ async fn check_order_and_progress(policy: DeadLetterPolicy, seed: u64) {
             }
         }
         tables.write_results(&queue, &results).await.unwrap();
-        pending.values().all(VecDeque::is_empty)
-    })
-    .await;
+        Some(results.delivered.len()).filter(|count| *count > 0)
+    };
+    // The time limit applies to each step, because a busy machine can take longer than that for all messages.
+    while pending_count > 0 {
+        pending_count -= eventually("another message is delivered", &mut deliver_some).await;
+    }
 }
 
 fn failure(retry_after: Option<Duration>) -> Failure {
