@@ -1,11 +1,11 @@
 //! Regression tests for two liveness failures: a full outcome table, and clocks that were far ahead.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use synod::stores::redb::RedbDatabase;
 use synod::{Attached, Committed, Error, Participant};
+use synod_rigs::clock::FakeWallClock;
 use synod_rigs::cluster::{Cluster, REPLICAS};
 use synod_rigs::eventually;
 use synod_rigs::process::{ChildProcess, command};
@@ -82,32 +82,6 @@ async fn retries_against_full_outcome_table_leave_no_row_locked() {
         status.to_string().contains("the outcome table is full"),
         "{status}"
     );
-}
-
-/// A fake wall clock for child processes, which the test can set while they run. `./tests/run` installs
-/// libfaketime.
-struct FakeWallClock(PathBuf);
-
-impl FakeWallClock {
-    fn new(directory: &Path) -> Self {
-        Self(directory.join("clock"))
-    }
-
-    fn set_ahead(&self, days: u32) {
-        // Write and rename, so that no process reads a partial file.
-        let new = self.0.with_extension("new");
-        fs::write(&new, format!("+{days}d\n")).unwrap();
-        fs::rename(new, &self.0).unwrap();
-    }
-
-    fn apply_to(&self, mut command: Command) -> Command {
-        command
-            .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1")
-            .env("FAKETIME_TIMESTAMP_FILE", &self.0)
-            .env("FAKETIME_NO_CACHE", "1")
-            .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
-        command
-    }
 }
 
 /// Runs one second of load while all clocks are 400 days ahead, corrects the clocks and commits a

@@ -6,6 +6,7 @@
 //! | [`process`] | one child process: its output, signals, exit status and log |
 //! | [`proxy`] | a TCP proxy that stalls, cuts and moves connections, and loses requests or responses |
 //! | [`certificates`] | the CA, certificates and roles file of a test with TLS |
+//! | [`clock`] | a wall clock for child processes that jumps |
 //! | [`cluster`] | three `synod start` processes |
 //! | [`dev`] | a `synod dev` process |
 //! | [`in_process`] | three replicas in the test's own process |
@@ -29,6 +30,7 @@
 pub mod bank_handler;
 pub mod bank_service;
 pub mod certificates;
+pub mod clock;
 pub mod cluster;
 pub mod console;
 pub mod dev;

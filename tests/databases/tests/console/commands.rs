@@ -8,11 +8,12 @@ use std::time::Duration;
 use synod::locks::LeaseOptions;
 use synod_conformance::PrivateServer;
 use synod_rigs::certificates::{Certificates, OPERATOR, tls_dir};
-use synod_rigs::cluster::Cluster;
-use synod_rigs::console::{ConsoleProcess, between, unescape, without_tags};
-use synod_rigs::eventually;
+use synod_rigs::clock::FakeWallClock;
+use synod_rigs::cluster::{Cluster, REPLICAS};
+use synod_rigs::console::{ConsoleProcess, PAGE_TIMEOUT, between, unescape, without_tags};
 use synod_rigs::message_service::start_message_services;
-use synod_rigs::process::{ChildProcess, binary, command_in_path, run};
+use synod_rigs::process::{ChildProcess, binary, command, command_in_path, run};
+use synod_rigs::{eventually, eventually_within};
 use tokio::process::Command;
 
 use super::{PAGE_SIZE, complete_page, publish_dead_letters};
@@ -21,7 +22,7 @@ use crate::database_cli::{Deployment, LONG};
 /// Names that a shell would split, expand or run, or that `synod` would take for a flag.
 const LOCK_NAMES: [&str; 3] = ["it's $(>x) `>y` *", "--force", "a\\  \"b\" <i>&amp;!"];
 
-/// The beginning of each command that a page can offer, in an order in which none leaves a later one with nothing to do.
+/// The beginning of each command that the crawled pages offer, in an order in which none leaves a later one with nothing to do.
 const SUBCOMMANDS: [&str; 12] = [
     "txn resolve",
     "txn forget",
@@ -46,6 +47,56 @@ async fn every_offered_command_asks_for_its_missing_values_and_then_runs() {
     let mut subcommands = paste_during_incidents(&server).await;
     subcommands.extend(paste_after_a_restore_with_tls(server.url()).await);
     assert_eq!(subcommands, BTreeSet::from(SUBCOMMANDS));
+}
+
+/// Only the overview is read, because the other pages would list the ten thousand transactions.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_for_a_new_disk_a_full_outcome_table_and_a_clock_jump_run() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::new("troubled", directory.path()).with_stable_leader();
+    let clock = FakeWallClock::new(directory.path());
+    for id in REPLICAS {
+        let mut start = clock.apply_to(cluster.command(id));
+        start.env("SYNOD_MAX_OUTCOMES", "10000");
+        cluster.start_with(id, start).await;
+    }
+    let follower = cluster.leader().await % 3 + 1;
+    eventually("the follower is admitted", async || {
+        cluster
+            .status(follower)
+            .await
+            .is_some_and(|status| status.admission == "admitted")
+    })
+    .await;
+    let console = ConsoleProcess::start(&cluster, None, &[]).await;
+
+    let mut bench = command("synod");
+    bench.args(["bench", "--seconds", "3600", "--endpoints", &cluster.addresses()]);
+    let load = ChildProcess::start("load", bench, directory.path());
+    paste_from_the_overview(&console, "txn list").await;
+    drop(load);
+
+    clock.set_ahead(1);
+    paste_from_the_overview(&console, "clock confirm").await;
+
+    cluster.kill(follower).await;
+    fs::remove_dir_all(cluster.data(follower)).unwrap();
+    cluster
+        .start_with(follower, clock.apply_to(cluster.command(follower)))
+        .await;
+    paste_from_the_overview(&console, "member readmit").await;
+}
+
+async fn paste_from_the_overview(console: &ConsoleProcess, subcommand: &str) {
+    let markup = eventually_within(PAGE_TIMEOUT, subcommand, async || {
+        let page = complete_page(console, "/").await;
+        let mut commands = between(&page, "<code>", "</code>");
+        let offered = commands.find(|markup| markup.starts_with(&format!("synod {subcommand}")));
+        offered.map(str::to_owned)
+    })
+    .await;
+    let values = Values::from([("WHO", "ada"), ("WHY", "pasted")]);
+    paste(subcommand, &markup, &values).await;
 }
 
 /// The console has its databases as a relative file, as a URL and as a service.
@@ -147,24 +198,29 @@ async fn paste_after_a_restore_with_tls(database_url: &str) -> BTreeSet<&'static
 
 /// Returns the subcommands that the pages have offered.
 async fn paste_all(console: &ConsoleProcess, values: &Values<'_>) -> BTreeSet<&'static str> {
-    let elsewhere = tempfile::tempdir().unwrap();
     let mut subcommands = BTreeSet::new();
     for ((position, _), markup) in offered_commands(console).await {
-        for placeholder in between(&markup, "<var>", "</var>") {
-            let mut others = values.clone();
-            others.remove(placeholder);
-            let line = fill(&markup, &others);
-            let output = run(shell(&line, elsewhere.path())).await;
-            let request = format!("replace the placeholder {placeholder}");
-            let asks = String::from_utf8_lossy(&output.stderr).contains(&request);
-            assert!(asks && output.status.code() == Some(2), "{line}: {output:?}");
-        }
-        run_complete(SUBCOMMANDS[position], &fill(&markup, values), elsewhere.path()).await;
+        paste(SUBCOMMANDS[position], &markup, values).await;
         subcommands.insert(SUBCOMMANDS[position]);
     }
+    subcommands
+}
+
+/// Runs a command without each of its values, and then with all.
+async fn paste(subcommand: &str, markup: &str, values: &Values<'_>) {
+    let elsewhere = tempfile::tempdir().unwrap();
+    for placeholder in between(markup, "<var>", "</var>") {
+        let mut others = values.clone();
+        others.remove(placeholder);
+        let line = fill(markup, &others);
+        let output = run(shell(&line, elsewhere.path())).await;
+        let request = format!("replace the placeholder {placeholder}");
+        let asks = String::from_utf8_lossy(&output.stderr).contains(&request);
+        assert!(asks && output.status.code() == Some(2), "{line}: {output:?}");
+    }
+    run_complete(subcommand, &fill(markup, values), elsewhere.path()).await;
     let file_count = fs::read_dir(elsewhere.path()).unwrap().count();
     assert_eq!(file_count, 0, "a name was run as a command");
-    subcommands
 }
 
 async fn run_complete(subcommand: &str, line: &str, directory: &Path) {
@@ -176,7 +232,9 @@ async fn run_complete(subcommand: &str, line: &str, directory: &Path) {
     let output = eventually("a new leader has waited for the services' reports", async || {
         let output = run(shell(line, directory)).await;
         let is_early = String::from_utf8_lossy(&output.stderr).contains("was just elected");
-        (!is_early).then_some(output)
+        // The leader may learn of a new disk later than the console.
+        let is_unknown_to_leader = subcommand == "member readmit" && !output.status.success();
+        (!is_early && !is_unknown_to_leader).then_some(output)
     })
     .await;
     // Without `--yes`, it only counts.
