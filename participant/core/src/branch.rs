@@ -16,7 +16,8 @@ use synod_proto::session::{BranchVote, Vote};
 /// This is the last chance to abort unilaterally, because a prepared branch must wait for its outcome.
 #[must_use]
 pub fn may_prepare(
-    (branch, resource): (BranchId, ResourceId),
+    branch: BranchId,
+    resource: ResourceId,
     deadline: UnixMillis,
     wall: UnixMillis,
 ) -> Option<PendingPrepare> {
@@ -102,7 +103,7 @@ mod tests {
     #[test]
     fn expired_branch_is_not_prepared() {
         let deadline = UnixMillis(10);
-        let is_prepared = |wall| may_prepare((branch(), RESOURCE), deadline, UnixMillis(wall)).is_some();
+        let is_prepared = |wall| may_prepare(branch(), RESOURCE, deadline, UnixMillis(wall)).is_some();
         assert_eq!([9, 10].map(is_prepared), [true, false]);
     }
 }

@@ -110,7 +110,7 @@ impl SharedBranchRegistry {
         call_count: u32,
     ) {
         self.change(|core, now, effects| {
-            core.on_prepare(now, branch, resource, (token, call_count), effects);
+            core.on_prepare(now, branch, resource, token, call_count, effects);
         });
     }
 

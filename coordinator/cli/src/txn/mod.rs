@@ -266,8 +266,7 @@ fn get(gtid: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<Exi
     let record = attempts.records.iter().find(|record| record.gtid == gtid);
     let story = client::block_on(async {
         let sources = sources.open(&client_args.endpoints)?;
-        let stories =
-            Story::read_request(&sources, (gtid, outcome), &attempts.records, &attempts.events).await;
+        let stories = Story::read_request(&sources, gtid, outcome, &attempts.records, &attempts.events).await;
         Ok(story::StoryRows::new(stories))
     })?;
     let root_cause = record.and_then(history::root_cause);

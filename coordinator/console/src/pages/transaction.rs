@@ -111,7 +111,7 @@ async fn details(console: &ConsoleState, cluster: &ClusterView, gtid: Gtid) -> R
         (Some(_), None) => Inquiries::of(cluster, gtid).await,
         _ => Ok(Inquiries::default()),
     };
-    let stories = Story::read_request(&console.outboxes, (gtid, outcome), &attempts, &events).await;
+    let stories = Story::read_request(&console.outboxes, gtid, outcome, &attempts, &events).await;
     let failures = html! {
         @if let Err(error) = &current { (failure("the transaction's current state", error)) }
         @if let Err(error) = &inquiries { (failure("the prepared branches", error)) }
@@ -143,13 +143,7 @@ async fn details(console: &ConsoleState, cluster: &ClusterView, gtid: Gtid) -> R
         Some(TransactionStatus::Committed {
             branches,
             read_only_count,
-        }) => deliveries(
-            cluster,
-            &console.flags,
-            (gtid, record),
-            branches,
-            *read_only_count,
-        ),
+        }) => deliveries(cluster, &console.flags, gtid, record, branches, *read_only_count),
         // The history may already have an outcome, in which case the card's advice to abort would mislead.
         Some(TransactionStatus::Undecided) if outcome.is_none() => {
             inquiries.card(&console.flags, gtid, record)
@@ -343,7 +337,8 @@ fn facts(gtid: Gtid, status: Option<&TransactionStatus>, record: Option<&History
 fn deliveries(
     cluster: &ClusterView,
     flags: &ConnectionFlags,
-    (gtid, record): (Gtid, Option<&HistoryRecord>),
+    gtid: Gtid,
+    record: Option<&HistoryRecord>,
     branches: &[BranchStatus],
     read_only_count: u32,
 ) -> Html {

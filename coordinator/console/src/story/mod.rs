@@ -97,7 +97,8 @@ impl<'a> Story<'a> {
     /// they can have left a cancel behind. `events` are those of all attempts.
     pub async fn read_request(
         sources: &'a [OutboxSource],
-        (gtid, outcome): (Gtid, Option<Outcome>),
+        gtid: Gtid,
+        outcome: Option<Outcome>,
         attempts: &'a [HistoryRecord],
         events: &[HistoryEvent],
     ) -> Vec<(Gtid, Self)> {
@@ -106,7 +107,7 @@ impl<'a> Story<'a> {
         let mut sources = Vec::from_iter(sources);
         let mut stories = vec![(
             gtid,
-            Self::read(&mut sources, (gtid, outcome), record, events).await,
+            Self::read(&mut sources, gtid, outcome, record, events).await,
         )];
         for other in attempts.iter().rev().filter(|other| other.gtid != gtid) {
             if other
@@ -114,7 +115,7 @@ impl<'a> Story<'a> {
                 .is_some_and(|timeline| timeline.tries().next().is_some())
             {
                 let mut story =
-                    Self::read(&mut sources, (other.gtid, other.outcome()), Some(other), events).await;
+                    Self::read(&mut sources, other.gtid, other.outcome(), Some(other), events).await;
                 story.limits.clear();
                 stories.push((other.gtid, story));
             }
@@ -147,7 +148,8 @@ impl<'a> Story<'a> {
     /// Removes the sources that cannot be read, so that the request's other attempts do not wait for them again.
     async fn read(
         sources: &mut Vec<&'a OutboxSource>,
-        (gtid, outcome): (Gtid, Option<Outcome>),
+        gtid: Gtid,
+        outcome: Option<Outcome>,
         record: Option<&'a HistoryRecord>,
         events: &[HistoryEvent],
     ) -> Self {

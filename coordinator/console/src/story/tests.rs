@@ -37,12 +37,7 @@ fn delivery(resource: ResourceId, purpose: MessagePurpose) -> HistoryEvent {
 /// Returns the state of the timeline's try.
 fn state(record: &HistoryRecord, events: &[HistoryEvent]) -> String {
     let mut sources = Vec::new();
-    let reading = Story::read(
-        &mut sources,
-        (record.gtid, record.outcome()),
-        Some(record),
-        events,
-    );
+    let reading = Story::read(&mut sources, record.gtid, record.outcome(), Some(record), events);
     reading.now_or_never().unwrap().steps[0].state_name().to_owned()
 }
 

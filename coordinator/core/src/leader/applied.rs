@@ -59,7 +59,7 @@ impl LeaderState {
                         self.record_history(cx, event, report.as_ref(), branches());
                     }
                 }
-                self.deliver(cx, gtid, (&decision, first), branches());
+                self.deliver(cx, gtid, &decision, first, branches());
                 self.inquiries.unresolved.forget(gtid);
                 if first && is_presumed_aborted(cx.machine, gtid) {
                     self.restore_recovery.start_new_query();
@@ -192,7 +192,8 @@ impl LeaderState {
         &mut self,
         cx: &mut LeaderContext<'_>,
         gtid: Gtid,
-        (decision, first): (&Decision, bool),
+        decision: &Decision,
+        first: bool,
         branches: impl Iterator<Item = RoutedBranch>,
     ) {
         if !self.is_serving {

@@ -107,7 +107,7 @@ impl LeaderState {
         } else {
             None
         };
-        let propose = |cause| self.propose_abort(cx, caller, (branch, resource), cluster_id, deadline, cause);
+        let propose = |cause| self.propose_abort(cx, caller, branch, resource, deadline, cause);
         if !cause.is_some_and(propose) {
             respond(cx.effects, session, branch, InquiryResult::Undecided);
         }
@@ -140,12 +140,13 @@ impl LeaderState {
         &mut self,
         cx: &LeaderContext<'_>,
         caller @ (session, _): Caller<'_>,
-        (branch, resource): (BranchId, ResourceId),
-        cluster_id: ClusterId,
+        branch: BranchId,
+        resource: ResourceId,
         deadline: UnixMillis,
         cause: AbortCause,
     ) -> bool {
         let (gtid, limits) = (branch.gtid, &cx.config.limits);
+        let cluster_id = cx.cluster_id();
         let waiting_count = self.inquiries.waiting.get(&gtid).map_or(0, BTreeSet::len);
         if waiting_count >= MAX_INQUIRIES {
             return false;

@@ -27,6 +27,14 @@ use synod_proto::text::AuditInfo;
 /// limit. Nothing else can abort a transaction whose start time is in the future.
 const OPERATOR_RESERVE_DIVISOR: usize = 8;
 
+/// An initiator's request to record an outcome.
+pub(super) struct DecideRequest {
+    /// An encoded [`Decide`].
+    pub(super) command: Bytes,
+    pub(super) hints: RoutingHints,
+    pub(super) report: PendingReport,
+}
+
 impl LeaderState {
     /// Handles a proposed outcome. A request that is rejected here has not entered the log and never will.
     pub(super) fn on_decide(
@@ -34,10 +42,9 @@ impl LeaderState {
         cx: &mut LeaderContext<'_>,
         requester: Requester,
         principal: &Principal,
-        mut command: Bytes,
-        (hints, report): (RoutingHints, PendingReport),
+        mut proposed: DecideRequest,
     ) -> Result<(), Rejection> {
-        let mut decide = decode_authorized(cx, (requester.0, principal), &command)?;
+        let mut decide = decode_authorized(cx, (requester.0, principal), &proposed.command)?;
         let is_by_operator = is_operator_abort(&decide);
         if let Proposal::Abort { cause, .. } = &mut decide.proposal {
             match is_by_operator {
@@ -50,11 +57,16 @@ impl LeaderState {
                 let audit_info = validate_audit_info(AuditInfo::new(author, reason))?;
                 return self.resolve_held(cx, requester, decide.gtid, Outcome::Aborted, audit_info);
             }
-            command = decide.encode();
+            proposed.command = decide.encode();
         }
-        if self.try_respond_without_entry(cx, requester, principal, &decide, &[], (&hints, &report))? {
+        if self.try_respond_without_entry(cx, requester, principal, &decide, &[], &proposed)? {
             return Ok(());
         }
+        let DecideRequest {
+            command,
+            hints,
+            report,
+        } = proposed;
         let (limits, (session, request)) = (&cx.config.limits, requester);
         let reserve = match is_by_operator {
             true => limits.max_outcomes / OPERATOR_RESERVE_DIVISOR + 1,
@@ -92,28 +104,20 @@ impl LeaderState {
         cx: &mut LeaderContext<'_>,
         requester: Requester,
         principal: &Principal,
-        command: Bytes,
+        proposed: DecideRequest,
         shared: Vec<SharedBranch>,
-        (hints, report): (RoutingHints, PendingReport),
     ) -> Result<(), Rejection> {
-        let decide = decode_authorized(cx, (requester.0, principal), &command)?;
+        let decide = decode_authorized(cx, (requester.0, principal), &proposed.command)?;
         check_shared_branches(&decide, &shared)?;
-        if self.try_respond_without_entry(cx, requester, principal, &decide, &shared, (&hints, &report))? {
+        if self.try_respond_without_entry(cx, requester, principal, &decide, &shared, &proposed)? {
             return Ok(());
         }
         if !self.has_outcome_capacity(cx, 0) {
             self.bulk_abort.want_abort(decide.gtid);
             return Err(outcome_table_full());
         }
-        let now = cx.now.monotonic;
-        self.voting.begin(
-            now,
-            requester,
-            (command, decide, hints, report),
-            shared,
-            &self.deliveries,
-            cx.effects,
-        )
+        self.voting
+            .begin(cx, requester, proposed, decide, shared, &self.deliveries)
     }
 
     /// Handles a proposal that needs no log entry, and returns whether it did. A duplicate is served from the
@@ -125,7 +129,7 @@ impl LeaderState {
         principal: &Principal,
         decide: &Decide,
         shared: &[SharedBranch],
-        (hints, report): (&RoutingHints, &PendingReport),
+        proposed: &DecideRequest,
     ) -> Result<bool, Rejection> {
         let record = cx.machine.outcomes().record(decide.gtid);
         let decided_at = record.as_ref().map_or(cx.now.wall, |record| record.recorded_at);
@@ -142,7 +146,8 @@ impl LeaderState {
             return Ok(true);
         }
         let branches = || {
-            hints
+            proposed
+                .hints
                 .join(decide.branches())
                 .chain(shared.iter().map(RoutedBranch::from))
         };
@@ -164,7 +169,7 @@ impl LeaderState {
             decided_at,
             is_first: false,
         };
-        self.record_history(cx, event, Some(report), branches());
+        self.record_history(cx, event, Some(&proposed.report), branches());
         let (session, request) = requester;
         let is_aborted = matches!(decision, Decision::Aborted(_));
         cx.effects

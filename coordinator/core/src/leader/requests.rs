@@ -2,6 +2,7 @@
 
 use super::deliveries::CompletionSource;
 use super::history::PendingReport;
+use super::proposals::DecideRequest;
 use super::queue::CommandOrigin;
 use super::reads::{ReadQuery, Requester};
 use super::rejections::{invalid, maybe_lost, not_delivered, overloaded, validate_audit_info};
@@ -102,7 +103,12 @@ impl LeaderState {
                 report,
             } => {
                 let report = PendingReport::new(report, principal, cx.now.monotonic);
-                return self.on_decide(cx, (session, request), principal, command, (hints, report));
+                let proposed = DecideRequest {
+                    command,
+                    hints,
+                    report,
+                };
+                return self.on_decide(cx, (session, request), principal, proposed);
             }
             SessionRequest::PrepareAndDecide {
                 request,
@@ -112,14 +118,12 @@ impl LeaderState {
                 report,
             } => {
                 let report = PendingReport::new(report, principal, cx.now.monotonic);
-                return self.on_prepare_and_decide(
-                    cx,
-                    (session, request),
-                    principal,
+                let proposed = DecideRequest {
                     command,
-                    shared,
-                    (hints, report),
-                );
+                    hints,
+                    report,
+                };
+                return self.on_prepare_and_decide(cx, (session, request), principal, proposed, shared);
             }
             SessionRequest::Voted(voted) => self.on_voted(cx, session, voted),
             SessionRequest::Inquire {

@@ -9,6 +9,7 @@
 
 use super::deliveries::Deliveries;
 use super::history::{DecisionEvent, PendingReport};
+use super::proposals::DecideRequest;
 use super::queue::CommandOrigin;
 use super::reads::Requester;
 use super::rejections::{invalid, overloaded};
@@ -157,14 +158,19 @@ impl VoteCollector {
     /// joins the pending one.
     pub(super) fn begin(
         &mut self,
-        now: Timestamp,
+        cx: &mut LeaderContext<'_>,
         requester: Requester,
-        (command, decide, hints, report): (Bytes, Decide, RoutingHints, PendingReport),
+        proposed: DecideRequest,
+        decide: Decide,
         shared_branches: Vec<SharedBranch>,
         deliveries: &Deliveries,
-        effects: &mut Effects<Unsynced>,
     ) -> Result<(), Rejection> {
-        let gtid = decide.gtid;
+        let DecideRequest {
+            command,
+            hints,
+            report,
+        } = proposed;
+        let (gtid, now) = (decide.gtid, cx.now.monotonic);
         if let Some(pending) = self.pending.get_mut(&gtid) {
             if pending.command != command || !pending.shared_branches().eq(shared_branches) {
                 let text = format!("a commit of {gtid} with different branches is already being prepared");
@@ -200,7 +206,7 @@ impl VoteCollector {
             is_proposed: false,
         };
         for one in pending.awaited.values_mut() {
-            send_prepare(deliveries, gtid, one, now, effects);
+            send_prepare(deliveries, gtid, one, now, cx.effects);
         }
         self.pending.insert(gtid, pending);
         Ok(())

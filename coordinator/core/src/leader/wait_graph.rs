@@ -176,9 +176,7 @@ impl WaitForGraph {
                     target: EdgeTarget::Database(resource, kind),
                     blocker,
                 }]),
-                ReportedState::Queued(lease, claim) => {
-                    self.edges_of_claim(now, locks, report, (lease, claim))
-                }
+                ReportedState::Queued(lease, claim) => self.edges_of_claim(now, locks, report, lease, claim),
                 ReportedState::Held(_) => Vec::new(),
             })
     }
@@ -188,7 +186,8 @@ impl WaitForGraph {
         now: Timestamp,
         locks: &LockTable,
         report: ReportId,
-        (lease, claim): (LeaseId, ClaimId),
+        lease: LeaseId,
+        claim: ClaimId,
     ) -> Vec<Edge> {
         let is_waiting = |holder| {
             let mut states = self.reports_of(now, holder);

@@ -32,7 +32,8 @@ impl SlotRepair {
     pub(crate) fn on_response(
         &mut self,
         peer: ReplicaId,
-        (slot, accepted): (Slot, Option<(Ballot, Bytes)>),
+        slot: Slot,
+        accepted: Option<(Ballot, Bytes)>,
         members: &Membership,
     ) -> Option<Bytes> {
         self.accepted.insert(peer, accepted);
@@ -71,17 +72,17 @@ mod tests {
             let of = |value| record(if value == "old" { 1 } else { 2 }, value);
             let mut repair = SlotRepair::default();
             assert_eq!(
-                repair.on_response(ReplicaId(2), (SLOT, of(first)), &members()),
+                repair.on_response(ReplicaId(2), SLOT, of(first), &members()),
                 None
             );
             assert_eq!(
-                repair.on_response(ReplicaId(2), (SLOT, of(first)), &members()),
+                repair.on_response(ReplicaId(2), SLOT, of(first), &members()),
                 None,
                 "a duplicate counts once"
             );
             let decided = Some(Bytes::from_static(b"decided"));
             assert_eq!(
-                repair.on_response(ReplicaId(3), (SLOT, of(second)), &members()),
+                repair.on_response(ReplicaId(3), SLOT, of(second), &members()),
                 decided
             );
         }
@@ -91,15 +92,15 @@ mod tests {
     #[test]
     fn empty_response_counts_and_a_learned_value_suffices() {
         let mut repair = SlotRepair::default();
-        assert_eq!(repair.on_response(ReplicaId(2), (SLOT, None), &members()), None);
+        assert_eq!(repair.on_response(ReplicaId(2), SLOT, None, &members()), None);
         let decided = Some(Bytes::from_static(b"decided"));
         assert_eq!(
-            repair.on_response(ReplicaId(3), (SLOT, record(2, "decided")), &members()),
+            repair.on_response(ReplicaId(3), SLOT, record(2, "decided"), &members()),
             decided
         );
         let learned = Some((Ballot::DECIDED, Bytes::from_static(b"decided")));
         assert_eq!(
-            SlotRepair::default().on_response(ReplicaId(2), (SLOT, learned), &members()),
+            SlotRepair::default().on_response(ReplicaId(2), SLOT, learned, &members()),
             decided
         );
     }
@@ -120,13 +121,10 @@ mod tests {
         let mut repair = SlotRepair::default();
         let lost = record(1, "old");
         assert_eq!(
-            repair.on_response(ReplicaId(3), (SLOT, lost.clone()), &members),
+            repair.on_response(ReplicaId(3), SLOT, lost.clone(), &members),
             None
         );
         let later = Some(Bytes::from_static(b"old"));
-        assert_eq!(
-            repair.on_response(ReplicaId(3), (Slot(10), lost), &members),
-            later
-        );
+        assert_eq!(repair.on_response(ReplicaId(3), Slot(10), lost, &members), later);
     }
 }

@@ -61,6 +61,14 @@ impl AdmissionState {
 /// Rejection reason for a data directory with an unreadable slot that precedes a membership change.
 const RELEARNING_REASON: &str = "the log must be relearned up to the slot that admitted this data directory";
 
+/// What a peer says about this replica in [`PeerMessage::HelloResponse`].
+pub(super) struct HelloResponse {
+    pub(super) requester: PeerIdentity,
+    pub(super) result: HandshakeResult,
+    pub(super) promised: Ballot,
+    pub(super) acknowledged: PeerAck,
+}
+
 impl Replica {
     // ---- startup ----
 
@@ -201,12 +209,17 @@ impl Replica {
     pub(super) fn on_hello_response(
         &mut self,
         now: Now,
-        (from, responder): (ReplicaId, ProcessNonce),
-        requester: PeerIdentity,
-        (result, promised): (HandshakeResult, Ballot),
-        acknowledged: PeerAck,
+        from: ReplicaId,
+        responder: ProcessNonce,
+        response: HelloResponse,
         effects: &mut Effects<Unsynced>,
     ) {
+        let HelloResponse {
+            requester,
+            result,
+            promised,
+            acknowledged,
+        } = response;
         if requester != self.identity() {
             return self.ignore(IgnoreReason::StaleResponse);
         }

@@ -285,7 +285,7 @@ impl Replica {
         let Some(repair) = self.repairs.get_mut(&slot) else {
             return self.ignore(IgnoreReason::StaleResponse);
         };
-        if let Some(value) = repair.on_response(from, (slot, accepted), &self.members) {
+        if let Some(value) = repair.on_response(from, slot, accepted, &self.members) {
             self.finish_repair(slot, value, effects);
         }
     }

@@ -113,12 +113,23 @@ impl PeerTrust {
     }
 }
 
+/// What a peer says about itself in [`PeerMessage::Hello`].
+#[derive(Clone, Copy)]
+pub(super) struct Hello<'a> {
+    pub(super) identity: PeerIdentity,
+    pub(super) claim: AdmissionClaim,
+    pub(super) cluster: &'a ClusterIdentity,
+    pub(super) accepted_up_to: Slot,
+}
+
 impl Replica {
     pub(super) fn on_peer_connected(
         &mut self,
         now: Now,
         peer: ReplicaId,
-        (process, version, address): (ProcessNonce, ProtocolVersion, String),
+        process: ProcessNonce,
+        version: ProtocolVersion,
+        address: String,
         effects: &mut Effects<Unsynced>,
     ) {
         if peer == self.config.replica {
@@ -187,10 +198,15 @@ impl Replica {
         &mut self,
         now: Now,
         from: ReplicaId,
-        identity: PeerIdentity,
-        (claim, cluster, accepted_up_to): (AdmissionClaim, &ClusterIdentity, Slot),
+        hello: Hello<'_>,
         effects: &mut Effects<Unsynced>,
     ) {
+        let Hello {
+            identity,
+            claim,
+            cluster,
+            accepted_up_to,
+        } = hello;
         let process = identity.process;
         let cluster_mismatch = self.cluster_mismatch(from, cluster, accepted_up_to);
         self.peers.set_foreign(from, process, cluster_mismatch.is_some());

@@ -1,7 +1,8 @@
 //! Handlers for peer messages, in protocol order: pre-vote, phase 1, phase 2 on the acceptor, and heartbeats
 //! on the follower. The preceding handshake is in `handshake` and `admission`.
 
-use super::handshake::PeerTrust;
+use super::admission::HelloResponse;
+use super::handshake::{Hello, PeerTrust};
 use super::{IgnoreReason, PaxosRole, Replica};
 use crate::effects::{Effects, Notice, Unsynced};
 use crate::paxos::acceptor::AcceptResult;
@@ -12,6 +13,14 @@ use crate::peers::PeerAck;
 use crate::time::Now;
 use bytes::Bytes;
 use synod_proto::ids::ReplicaId;
+
+/// What a leader says about itself in each `Accept` and `Heartbeat`.
+#[derive(Clone, Copy)]
+struct LeaderHeader {
+    from: ReplicaId,
+    ballot: Ballot,
+    decided_up_to: Slot,
+}
 
 impl Replica {
     pub(super) fn on_envelope(&mut self, now: Now, envelope: Envelope, effects: &mut Effects<Unsynced>) {
@@ -55,18 +64,18 @@ impl Replica {
                 process,
                 accepted_up_to,
             } => {
-                let seen = PeerIdentity {
+                let identity = PeerIdentity {
                     incarnation,
                     start,
                     process,
                 };
-                self.on_hello(
-                    now,
-                    from,
-                    seen,
-                    (claim, &cluster_identity, accepted_up_to),
-                    effects,
-                );
+                let hello = Hello {
+                    identity,
+                    claim,
+                    cluster: &cluster_identity,
+                    accepted_up_to,
+                };
+                self.on_hello(now, from, hello, effects);
             }
             PeerMessage::HelloResponse {
                 incarnation,
@@ -82,14 +91,13 @@ impl Replica {
                     start,
                     process: requesting_process,
                 };
-                self.on_hello_response(
-                    now,
-                    (from, process),
+                let response = HelloResponse {
                     requester,
-                    (result, promised),
-                    PeerAck { ballot, slot },
-                    effects,
-                );
+                    result,
+                    promised,
+                    acknowledged: PeerAck { ballot, slot },
+                };
+                self.on_hello_response(now, from, process, response, effects);
             }
             PeerMessage::PreVote { attempt } => self.on_pre_vote(now, from, attempt, effects),
             PeerMessage::PreVoteResponse {
@@ -119,7 +127,12 @@ impl Replica {
                 value,
                 decided_up_to,
             } => {
-                self.on_accept(now, from, ballot, (slot, &value), decided_up_to, effects);
+                let header = LeaderHeader {
+                    from,
+                    ballot,
+                    decided_up_to,
+                };
+                self.on_accept(now, header, slot, &value, effects);
                 self.defer_decided(ballot, decided_up_to);
             }
             PeerMessage::Accepted { ballot, slot } => self.on_accepted(now, from, ballot, slot, effects),
@@ -130,7 +143,12 @@ impl Replica {
                 sequence,
                 has_quorum,
             } => {
-                self.on_heartbeat(now, from, ballot, (sequence, has_quorum), decided_up_to, effects);
+                let header = LeaderHeader {
+                    from,
+                    ballot,
+                    decided_up_to,
+                };
+                self.on_heartbeat(now, header, sequence, has_quorum, effects);
                 self.on_leader_decided_prefix(now, ballot, decided_up_to, effects);
             }
             PeerMessage::HeartbeatResponse {
@@ -339,12 +357,16 @@ impl Replica {
     fn on_accept(
         &mut self,
         now: Now,
-        from: ReplicaId,
-        ballot: Ballot,
-        (slot, value): (Slot, &Bytes),
-        decided_up_to: Slot,
+        header: LeaderHeader,
+        slot: Slot,
+        value: &Bytes,
         effects: &mut Effects<Unsynced>,
     ) {
+        let LeaderHeader {
+            from,
+            ballot,
+            decided_up_to,
+        } = header;
         if !self.may_participate() {
             return;
         }
@@ -373,12 +395,16 @@ impl Replica {
     fn on_heartbeat(
         &mut self,
         now: Now,
-        from: ReplicaId,
-        ballot: Ballot,
-        (sequence, has_quorum): (u64, bool),
-        decided_up_to: Slot,
+        header: LeaderHeader,
+        sequence: u64,
+        has_quorum: bool,
         effects: &mut Effects<Unsynced>,
     ) {
+        let LeaderHeader {
+            from,
+            ballot,
+            decided_up_to,
+        } = header;
         self.election.observe_round(ballot.round);
         if ballot < self.acceptor.promised() {
             if self.may_participate() {

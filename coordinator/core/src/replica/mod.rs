@@ -397,7 +397,7 @@ impl Replica {
                 process,
                 version,
                 address,
-            } => self.on_peer_connected(now, peer, (process, version, address), effects),
+            } => self.on_peer_connected(now, peer, process, version, address, effects),
             ReplicaInput::PeerDisconnected { peer, process } => {
                 self.on_peer_disconnected(peer, process, effects);
             }

@@ -138,7 +138,8 @@ impl OutcomeRecord {
                         )
                 };
                 is_proposed(
-                    (branches, *read_only_count),
+                    branches,
+                    *read_only_count,
                     proposal,
                     shared,
                     PartialEq::eq,
@@ -149,7 +150,8 @@ impl OutcomeRecord {
                 branches,
                 read_only_count,
             } => is_proposed(
-                (branches, *read_only_count),
+                branches,
+                *read_only_count,
                 proposal,
                 shared,
                 |branch, voted| *branch == voted.into(),
@@ -187,7 +189,8 @@ impl OutcomeRecord {
 /// Returns whether the recorded commit matches the proposal. `has_voted` and `is_shared` compare a recorded
 /// branch with a voted and a shared branch. An abort proposal matches any commit.
 fn is_proposed<B>(
-    (branches, read_only_count): (&[B], u32),
+    branches: &[B],
+    read_only_count: u32,
     proposal: &Proposal,
     shared: &[SharedBranch],
     has_voted: impl Fn(&B, &BranchRef) -> bool,

@@ -463,7 +463,9 @@ impl TransactionScope {
             return Vec::new();
         }
         let deadline = self.votes.deadline();
-        let prepares = unvoted.into_iter().map(|ids| may_prepare(ids, deadline, wall));
+        let prepares = unvoted
+            .into_iter()
+            .map(|(branch, resource)| may_prepare(branch, resource, deadline, wall));
         let prepares = prepares.collect::<Option<Vec<_>>>();
         if prepares.is_none() {
             self.roll_back_all("the deadline passed before the branch was prepared");

@@ -165,7 +165,9 @@ impl Session {
     pub(super) fn on_inspected(
         &mut self,
         now: Now,
-        (resource, server, inspection): (ResourceId, ServerId, Inspection),
+        resource: ResourceId,
+        server: ServerId,
+        inspection: Inspection,
         found: Result<Option<FoundLoss>, String>,
         effects: &mut Vec<SessionEffect>,
     ) {

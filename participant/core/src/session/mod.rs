@@ -209,7 +209,7 @@ impl Session {
                 server,
                 inspection,
                 found,
-            } => self.on_inspected(now, (resource, server, inspection), found, &mut effects),
+            } => self.on_inspected(now, resource, server, inspection, found, &mut effects),
             SessionInput::RestoreRecorded {
                 resource,
                 restore_count,

@@ -318,7 +318,8 @@ impl SharedBranches {
         now: Now,
         branch: BranchId,
         resource: ResourceId,
-        (token, call_count): (SharedBranchToken, u32),
+        token: SharedBranchToken,
+        call_count: u32,
         effects: &mut Vec<SharedBranchEffect>,
     ) {
         let Some(entry) = self.entries.get_mut(&branch) else {

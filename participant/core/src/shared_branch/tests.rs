@@ -97,7 +97,7 @@ impl SharedBranchHost {
     fn prepare_as(&mut self, ms: u64, token: SharedBranchToken, call_count: u32) -> Vec<SharedBranchEffect> {
         let mut effects = Vec::new();
         self.0
-            .on_prepare(at(ms), branch(), RESOURCE, (token, call_count), &mut effects);
+            .on_prepare(at(ms), branch(), RESOURCE, token, call_count, &mut effects);
         effects
     }
 

@@ -32,7 +32,7 @@ fn vote(call: CallId, execution: u64, vote: Vote) -> LocalVote {
         Vote::ReadOnly => PrepareResult::ReadOnly,
         Vote::Abort { cause } => return LocalVote::to_abort(branch, RESOURCE, cause),
     };
-    let preparing = may_prepare((branch, RESOURCE), DEADLINE, UnixMillis(1_000));
+    let preparing = may_prepare(branch, RESOURCE, DEADLINE, UnixMillis(1_000));
     preparing.expect("before the deadline").complete(prepared)
 }
 

@@ -372,7 +372,7 @@ impl LockTable {
             LockCommand::Release(lease, id) => {
                 let lease_of = self.leases.get_mut(&lease).map(Arc::make_mut);
                 if let Some(claimed) = lease_of.and_then(|lease| lease.claims.remove(&id)) {
-                    self.free((lease, id), &claimed);
+                    self.free(lease, id, &claimed);
                 }
                 LockServiceResponse::Done
             }
@@ -410,7 +410,7 @@ impl LockTable {
         };
         self.events.push(LockEvent::Lease(id));
         for (claim, claimed) in &lease.claims {
-            self.free((id, *claim), claimed);
+            self.free(id, *claim, claimed);
         }
     }
 
@@ -439,7 +439,7 @@ impl LockTable {
             .collect();
         self.events.push(LockEvent::Lease(id));
         for (claim, claimed) in others {
-            self.free((id, claim), &claimed);
+            self.free(id, claim, &claimed);
         }
         for (names, state) in held {
             if let ClaimState::Held(token) = state {
@@ -510,15 +510,15 @@ impl LockTable {
                 }
             }
         }
-        for (claim, claimed) in taken {
-            self.free(claim, &claimed);
+        for ((lease, claim), claimed) in taken {
+            self.free(lease, claim, &claimed);
         }
         LockServiceResponse::Done
     }
 
     /// Ends a claim that was removed from its lease. A queued claim leaves its queues. A granted claim's
     /// locks are released, unless a transaction pins them.
-    fn free(&mut self, (lease, id): (LeaseId, ClaimId), claimed: &ClaimRecord) {
+    fn free(&mut self, lease: LeaseId, id: ClaimId, claimed: &ClaimRecord) {
         match claimed.state {
             ClaimState::ForceReleased => return,
             ClaimState::Waiting(position) => {

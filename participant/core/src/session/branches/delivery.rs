@@ -102,7 +102,7 @@ impl Session {
         if clearance.is_some_and(|clearance| clearance.holds(branch.gtid)) {
             return effects.push(SessionEffect::Ignored(SessionIgnoreReason::Held));
         }
-        self.decide_branch(now, branch, delivered, (outcome, false), effects);
+        self.decide_branch(now, branch, delivered, outcome, false, effects);
     }
 
     /// Finishes a held branch as the leader says. The leader repeats the verdict, so an earlier attempt may end first.
@@ -115,7 +115,7 @@ impl Session {
         effects: &mut Vec<SessionEffect>,
     ) {
         if !matches!(self.branches.get(&branch), Some(TrackedBranch::Decided(_))) {
-            self.decide_branch(now, branch, Some(resource), (outcome, true), effects);
+            self.decide_branch(now, branch, Some(resource), outcome, true, effects);
         }
     }
 
@@ -124,7 +124,8 @@ impl Session {
         now: Now,
         branch: BranchId,
         delivered: Option<ResourceId>,
-        (outcome, is_verdict): (Outcome, bool),
+        outcome: Outcome,
+        is_verdict: bool,
         effects: &mut Vec<SessionEffect>,
     ) {
         let (resource, prepared_at, inquiry_count) = match self.branches.get_mut(&branch) {

@@ -331,7 +331,7 @@ impl SimServiceProcess {
             } => self
                 .state
                 .shared_branches
-                .prepare(&self.state, branch, resource, (token, call_count)),
+                .prepare(&self.state, branch, resource, token, call_count),
             SessionEffect::Notice(notice) => {
                 self.state.count(name_of_notice(&notice));
                 if matches!(&notice, SessionNotice::Lost { reason, .. } if reason.ends_with("is the leader"))

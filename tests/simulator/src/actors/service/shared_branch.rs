@@ -104,11 +104,12 @@ impl SimSharedBranches {
         state: &ProcessState,
         branch: BranchId,
         resource: ResourceId,
-        prepare_request: (SharedBranchToken, u32),
+        token: SharedBranchToken,
+        call_count: u32,
     ) {
         state.count("shared branch asked to prepare");
         self.change(state, |core, now, effects| {
-            core.on_prepare(now, branch, resource, prepare_request, effects);
+            core.on_prepare(now, branch, resource, token, call_count, effects);
         });
     }
 
