@@ -26,7 +26,7 @@ use crate::text::format_status;
 /// Timeout of a query. Counting a large backlog takes seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A page's query may take this many times as long as the last check, and at least [`MIN_PAGE_TIMEOUT`].
+/// A page's query may take this many times as long as a check, and at least [`MIN_PAGE_TIMEOUT`].
 const PAGE_TIMEOUT_FACTOR: u32 = 3;
 const MIN_PAGE_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -35,7 +35,7 @@ pub struct OutboxSource {
     pub(crate) name: String,
     pub(crate) flags: ConnectionFlags,
     backend: Arc<OutboxBackend>,
-    /// How long the last background check took, or why it failed. `None` if queries get the whole [`QUERY_TIMEOUT`].
+    /// How long a background check takes, or why the last one failed. `None` if queries get the whole [`QUERY_TIMEOUT`].
     last_check: watch::Sender<Option<Result<Duration, String>>>,
 }
 

@@ -63,10 +63,15 @@ impl OutboxMonitor {
     pub(crate) async fn run(&self, sources: &[OutboxSource]) -> Infallible {
         join_all(sources.iter().enumerate().map(async |(index, source)| {
             let (checked, mut discards) = (source.for_checks(), KnownDiscards::default());
+            let mut previous_duration = Duration::MAX;
             loop {
                 let started_at = Instant::now();
                 let check = OutboxCheck::of(&checked, &mut discards).await;
-                let duration = started_at.elapsed();
+                let mut duration = started_at.elapsed();
+                if check.is_ok() {
+                    // One long check may have outlasted a stall, so only two in a row show that a database is slow.
+                    duration = duration.min(std::mem::replace(&mut previous_duration, duration));
+                }
                 source.record_check(check.as_ref().map(|_| duration).map_err(Clone::clone));
                 self.update(index, source, check);
                 sleep((duration * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;

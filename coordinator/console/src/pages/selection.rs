@@ -144,7 +144,8 @@ impl Selection {
                 p {
                     "The search covers whole gtids, labels and their prefixes, and errors: those of dead and overdue messages, and "
                     "those in the newest " (number(MAX_ERROR_SCAN as u64)) " transactions and aborts of the time range. It does not "
-                    "cover the services' data, or the keys and bodies of messages."
+                    "cover the services' data, or the ids, keys and bodies of messages. A message that a local transaction has "
+                    "published belongs to no transaction here, so look for its error in " a href="/outboxes" { "Outboxes" } "."
                 }
                 @if has_period || self.filter != Filter::All {
                     p { a href={ "/transactions?search=" (query_value(self.text())) } { "Search without the filter and the time range" } }

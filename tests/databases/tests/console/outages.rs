@@ -7,7 +7,7 @@ use synod_rigs::assert_fastest_run_within;
 use synod_rigs::console::{ConsoleProcess, without_tags};
 use synod_rigs::proxy::Proxy;
 
-use super::{Shop, publish_dead_letters};
+use super::{Shop, complete_page, publish_dead_letters};
 use crate::database_cli::{Deployment, LONG};
 
 #[tokio::test]
@@ -46,6 +46,12 @@ async fn page_names_a_frozen_database_instead_of_waiting_for_it() {
     shop.console
         .wait_for_page("/", &[&format!("{name} has 1 dead letter")])
         .await;
+
+    // A check that outlasts a stall must not make the pages more patient.
+    proxy.stall(|_| true);
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    proxy.stall(|_| false);
+    complete_page(&shop.console, "/outboxes").await;
 
     proxy.stall(|_| true);
     for (path, missing) in [
