@@ -11,8 +11,7 @@ use synod_rigs::fixture::{BankFixture, LONG_DEADLINE_MS};
 use synod_rigs::process::{command, run};
 use synod_rigs::{Failpoint, account};
 
-/// Much longer than a round trip, and much shorter than the time a session needs to detect an unresponsive
-/// leader.
+/// Much longer than a round trip.
 const OUTCOME_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Pauses the leader before the initiator sends its commit request, which therefore gets no response. Returns
@@ -27,9 +26,11 @@ async fn in_doubt(cluster: &str) -> (BankFixture, u32, Gtid, tokio::task::JoinHa
     let transfer = fixture.transfer("t", 0, LONG_DEADLINE_MS);
     let gtid = fixture.source.paused(Failpoint::BeforeCommitRequest).await;
     let old = fixture.cluster.leader().await;
-    fixture.cluster.pause(old);
+    // The followers pause too until the request has timed out. The session would otherwise resend it to a new leader.
+    fixture.cluster.pause_all();
     fixture.source.resume().await;
     assert_eq!(fixture.source.paused(Failpoint::BeforeResolve).await, gtid);
+    fixture.cluster.resume_all_except(old);
     let response = tokio::spawn(async move {
         let reply = transfer.await.unwrap().unwrap();
         (reply.verdict(), reply.was_in_doubt)

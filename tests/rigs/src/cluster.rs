@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::certificates::{OPERATOR, replica_host, roles_file, tls_dir};
 use super::eventually;
-use super::process::{ChildProcess, ReservedPort, Signal, command, run};
+use super::process::{ChildProcess, ReservedPort, Signal, command, pause_processes, run};
 use super::proxy::Proxy;
 
 /// Ids of a cluster's initial replicas.
@@ -250,8 +250,22 @@ impl Cluster {
 
     /// Pauses a replica with SIGSTOP. It keeps its connections but does not respond.
     pub fn pause(&mut self, id: u32) {
-        self.running[&id].signal(Signal::STOP);
+        pause_processes(&[self.process_id(id)]);
         self.paused = Some(id);
+    }
+
+    /// Pauses every replica, so that nothing is decided and no leader is elected.
+    pub fn pause_all(&self) {
+        let ids: Vec<u32> = self.running.values().map(ChildProcess::id).collect();
+        pause_processes(&ids);
+    }
+
+    /// Follows [`pause_all`](Self::pause_all), and leaves one replica paused.
+    pub fn resume_all_except(&mut self, paused: u32) {
+        for (_, replica) in self.running.iter().filter(|(id, _)| **id != paused) {
+            replica.signal(Signal::CONT);
+        }
+        self.paused = Some(paused);
     }
 
     /// Resumes a paused replica.

@@ -2,11 +2,11 @@
 //!
 //! The process, database, CLI and example tests and the benchmarks all use it. Every wait has a timeout.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Output, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, kill_process};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -290,7 +290,7 @@ impl ChildProcess {
 
     /// Returns everything that this process and earlier processes of the same name wrote to stderr.
     pub fn log_output(&self) -> String {
-        let bytes = self.log_output.as_ref().and_then(|path| std::fs::read(path).ok());
+        let bytes = self.log_output.as_ref().and_then(|path| fs::read(path).ok());
         String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
     }
 }
@@ -304,6 +304,27 @@ impl Drop for ChildProcess {
             }
         }
     }
+}
+
+/// Pauses processes with SIGSTOP, and returns once none of their threads runs. Until one thread has received the signal,
+/// the others keep serving requests.
+pub fn pause_processes(ids: &[u32]) {
+    for id in ids {
+        send_signal(*id, Signal::STOP);
+    }
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    while let Some(id) = ids.iter().find(|id| has_running_thread(**id)) {
+        assert!(Instant::now() < deadline, "process {id} does not stop");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+fn has_running_thread(id: u32) -> bool {
+    let threads = fs::read_dir(format!("/proc/{id}/task")).expect("the process exists");
+    // A thread that has just exited has no status.
+    threads
+        .filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("status")).ok())
+        .any(|status| !status.contains("State:\tT"))
 }
 
 /// Sends a signal to any process, such as a child of a [`ChildProcess`].

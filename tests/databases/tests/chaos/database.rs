@@ -6,7 +6,7 @@ use std::fs;
 use synod::BoxError;
 use synod_conformance::PrivateServer;
 use synod_rigs::ledger::BankLedger;
-use synod_rigs::process::{Signal, send_signal};
+use synod_rigs::process::{Signal, pause_processes, send_signal};
 
 use crate::bank::{create_database, read_ledger};
 use crate::{list_prepared, query};
@@ -49,11 +49,8 @@ impl BankDatabase {
     pub(super) fn pause(&self) -> Vec<u32> {
         let ids = |path: &str| fs::read_to_string(path).unwrap();
         let parent = ids(&self.pid_file).lines().next().unwrap().parse().unwrap();
-        send_signal(parent, Signal::STOP);
         // Once it has stopped, the parent neither starts nor reaps a child.
-        while !ids(&format!("/proc/{parent}/stat")).contains(") T ") {
-            std::thread::yield_now();
-        }
+        pause_processes(&[parent]);
         let children = ids(&format!("/proc/{parent}/task/{parent}/children"));
         let children = children.split_whitespace().map(|id| id.parse().unwrap());
         let children = children.inspect(|id| send_signal(*id, Signal::STOP));
