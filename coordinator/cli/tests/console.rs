@@ -50,6 +50,11 @@ async fn dev_console_explains_empty_pages_and_escapes_input() {
             "/transactions?search=%3Do-17",
             "The history has no such transaction",
         ),
+        (
+            "/transactions?from=2020-01-02&to=2020-01-01",
+            "Correct the time range",
+        ),
+        ("/transactions?from=yesterday", "Correct the time range"),
         ("/transactions?filter=in-doubt", "Nothing is in doubt"),
         (
             "/transactions/01932f5e-7a3b-7000-8000-000000000001",

@@ -27,7 +27,7 @@ use crate::state::ConsoleState;
 use crate::store::{FoundRequest, HistoryReader, Search, StoreResult, TextPattern};
 use crate::story::MessageFlag;
 use crate::widgets::{
-    Column, Row, Tone, badge, card, counted, failure, notice, prose, sentence, table, time,
+    Column, Row, Tone, badge, card, counted, empty, failure, notice, prose, sentence, table, time,
 };
 
 /// A page of the history.
@@ -134,7 +134,11 @@ async fn recorded(
     pattern: Option<TextPattern>,
 ) -> Result<(Html, Html), String> {
     let pattern_remark = selection.explain(pattern.as_ref());
-    let (began_in, after) = (selection.period()?, gtid_cursor(pager));
+    let began_in = match selection.period() {
+        Ok(period) => period,
+        Err(mistake) => return Ok((empty("Correct the time range", &sentence(&mistake)), html! {})),
+    };
+    let after = gtid_cursor(pager);
     let search = Search {
         with_message_error: match &pattern {
             Some(TextPattern::Partial(text)) => cluster.outboxes.with_error(&ErrorPattern::new(text)),
