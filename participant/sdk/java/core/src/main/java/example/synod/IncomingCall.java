@@ -108,7 +108,7 @@ public final class IncomingCall {
 
     /** Returns the value of {@link Transaction#VOTES_HEADER} for the response, also after an error, or null. */
     public String votes() {
-        return scope.ending.reply().headers.get(Transaction.VOTES_HEADER);
+        return scope.ending.headers.get(Transaction.VOTES_HEADER);
     }
 
     /** A caller would take a 2xx response without votes for that of a service which has committed on its own. */

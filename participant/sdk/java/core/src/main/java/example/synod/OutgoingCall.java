@@ -4,6 +4,7 @@ import java.io.IOException;
 import java.io.InterruptedIOException;
 import java.net.http.HttpTimeoutException;
 import java.time.Duration;
+import java.util.HashMap;
 import java.util.Map;
 
 /**
@@ -31,7 +32,7 @@ public final class OutgoingCall {
 
     /** Returns the headers to add to the request. */
     public Map<String, String> headers() {
-        return reply.headers;
+        return new HashMap<>(reply.headers);
     }
 
     /** Returns the time until the transaction's deadline. */

@@ -4,6 +4,7 @@ import java.time.Instant;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 
 /**
  * A reply of the agent, which is parsed here, once. {@code participant/sdk/protocol.md} says which reply has which field.
@@ -12,6 +13,9 @@ import java.util.Map;
 final class Reply {
     /** Stands for a reply that has not arrived. */
     static final Reply ABSENT = new Reply(Map.of());
+
+    /** With these, the work has seen only a symptom, and may have taken it for a reason to refuse the request. */
+    private static final Set<String> OVERRIDING_REASONS = Set.of("overlap", "deadlock", "sibling");
 
     /** The statements that begin and end a local transaction. {@code receipt} may be null. */
     record Scripts(
@@ -104,6 +108,19 @@ final class Reply {
     /** Returns whether this has messages, a confirm or a cancel for a worker. */
     boolean hasJob() {
         return step != null || !messages.isEmpty();
+    }
+
+    /** Returns whether this reply to {@code end} explains a failure better than the work's own exception. */
+    boolean knowsCause() {
+        return error == ErrorKind.RETRY || reason != null;
+    }
+
+    /**
+     * Returns whether the error of this reply to {@code end} takes the place of any response.
+     * {@code participant/sdk/vectors/endings.json} has the cases, which are the same in every language.
+     */
+    boolean overridesResponse() {
+        return reason != null && OVERRIDING_REASONS.contains(reason);
     }
 
     private static Map<String, Scripts> parseOffers(JsonValue json) {

@@ -82,7 +82,7 @@ public final class Scope {
     /** Whether a step may have run. Until the reply to {@code end} says otherwise, each call counts as one. */
     volatile boolean ranStep;
     /** The agent's reply to {@code end}. */
-    Ending ending = new Ending(Reply.ABSENT);
+    Reply ending = Reply.ABSENT;
 
     /** Null while the work runs. */
     volatile Outcome outcome;
@@ -318,7 +318,7 @@ public final class Scope {
     void skip(Reply reply) {
         hasEnded = true;
         outcome = Outcome.COMMITTED;
-        ending = new Ending(reply);
+        ending = reply;
         synod.agent.release(channel);
         leave(null);
     }
@@ -408,7 +408,7 @@ public final class Scope {
 
     /** Returns whether the attempt has aborted, and the agent has not ruled out that another may succeed. */
     boolean canBeRetried() {
-        return outcome == Outcome.ABORTED && ending.error() != ErrorKind.FAILED;
+        return outcome == Outcome.ABORTED && ending.error != ErrorKind.FAILED;
     }
 
     boolean holdsConnection(RegisteredPool pool) {
@@ -572,7 +572,7 @@ public final class Scope {
     private void dispatchWaitingHooks() {
         boolean hasSucceeded = failure == null;
         if (holdsHookSlot && hasSucceeded) {
-            synod.hookRunner.runAfterOutcome(gtid, ending.reply(), waitingHooks);
+            synod.hookRunner.runAfterOutcome(gtid, ending, waitingHooks);
             return;
         }
         if (holdsHookSlot) synod.hookRunner.releaseSlot();
@@ -656,10 +656,10 @@ public final class Scope {
             return concludeWithoutReply(interruption);
         }
         if (!isJob) synod.agent.release(channel);
-        if (ending.reply().ranStep != null) ranStep = ending.reply().ranStep;
-        if (ending.error() == ErrorKind.IN_DOUBT && gtid == null) {
+        if (ending.ranStep != null) ranStep = ending.ranStep;
+        if (ending.error == ErrorKind.IN_DOUBT && gtid == null) {
             // A handler has committed, and the standby has not confirmed it. There is no gtid to resolve.
-            return new InDoubtException(null, ending.reply().message);
+            return new InDoubtException(null, ending.message);
         }
         return failure == null ? concludeSuccess() : concludeFailure(hasExpired);
     }
@@ -675,7 +675,7 @@ public final class Scope {
     private void sendEnd() {
         branches.values().forEach(Branch::release);
         Reply reply = channel.exchange(endRequest(), failure == null ? outcomeWaitMs() : 2 * Channel.TIMEOUT_MS);
-        ending = new Ending(reply);
+        ending = reply;
         isVisible = reply.isVisible;
     }
 
@@ -698,25 +698,25 @@ public final class Scope {
 
     /** Interprets the reply after the work and its scripts have succeeded. */
     private Throwable concludeSuccess() {
-        if (ending.error() == ErrorKind.NONE) {
+        if (ending.error == ErrorKind.NONE) {
             outcome = kind == Kind.CALLEE ? Outcome.UNKNOWN : Outcome.COMMITTED;
             return null;
         }
-        if (ending.error() == ErrorKind.IN_DOUBT && kind == Kind.INITIATOR) return resolve();
+        if (ending.error == ErrorKind.IN_DOUBT && kind == Kind.INITIATOR) return resolve();
         // The `end` script of a consumer or barrier has committed, regardless of the reply.
         outcome = recorder == null ? Outcome.ABORTED : Outcome.COMMITTED;
-        return Channel.failure(ending.reply(), null);
+        return Channel.failure(ending, null);
     }
 
     /** Interprets the reply after the work has rolled back. */
     private Throwable concludeFailure(boolean hasExpired) {
         // A barrier succeeds despite the failure if a duplicate did the work.
-        if (ending.error() == ErrorKind.NONE) return kind == Kind.BARRIER ? null : failure;
+        if (ending.error == ErrorKind.NONE) return kind == Kind.BARRIER ? null : failure;
         outcome = Outcome.ABORTED;
         // A retry would repeat another transaction, which the work may have committed.
         boolean mayRepeatOther = kind == Kind.INITIATOR && SynodException.suggestsCommit(failure.getCause());
-        if (ending.error() == ErrorKind.RETRY && mayRepeatOther) return failure;
-        if (ending.knowsCause()) return Channel.failure(ending.reply(), failure);
+        if (ending.error == ErrorKind.RETRY && mayRepeatOther) return failure;
+        if (ending.knowsCause()) return Channel.failure(ending, failure);
         return hasExpired ? expiry(failure) : failure;
     }
 

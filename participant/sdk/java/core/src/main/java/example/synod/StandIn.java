@@ -107,8 +107,8 @@ public abstract class StandIn {
     protected final boolean runHandler(
             Synod synod, String field, String name, String database, Map<String, Object> job) {
         var handlers = synod.subscriptionsTo(field, name, database);
+        Reply parsed = new Reply(job);
         for (Worker.Subscription subscription : handlers) {
-            Reply parsed = new Reply(job);
             if (subscription.mode() != Worker.Mode.BATCH && parsed.messages.size() > 1) {
                 throw new UsageException("the consumer of '" + name + "' takes one message at a time; use consume");
             }

@@ -440,7 +440,7 @@ public final class Synod implements AutoCloseable {
                 return output;
             });
         }
-        return json.decode(scope.ending.reply().output, outputType);
+        return json.decode(scope.ending.output, outputType);
     }
 
     /** Returns whether a transaction that was in doubt has committed. If it is undecided, it aborts. Tries for 30 s. */
