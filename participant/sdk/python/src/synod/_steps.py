@@ -10,7 +10,7 @@ from ._agent import Agent, AgentLostError, to_milliseconds
 from ._context import ambient_scope, require
 from ._database import outside
 from ._ending import choose_error
-from ._errors import AbortedError, UsageError, describe, from_reply, in_doubt_from_reply
+from ._errors import AbortedError, InDoubtError, UsageError, describe, from_reply, in_doubt_from_reply
 from ._io import run
 from ._opening import check_opening
 from ._reply import Reply, StepJob
@@ -150,7 +150,9 @@ async def guard(
             reply = _unconfirmed(lost)
         if reply.error:
             raise in_doubt_from_reply(reply) if reply.error == "in_doubt" else from_reply(reply)
-    return json.loads(reply.output or "null")
+    if reply.output is None:
+        raise InDoubtError("the agent's reply lacks the barrier's output")
+    return json.loads(reply.output)
 
 
 def _unconfirmed(cause: AgentLostError) -> Reply:
