@@ -66,13 +66,17 @@ func (f fixture) publishLocally(events ...synod.Event) error {
 	return errors.Join(synodsql.PublishMany(f.Context(), tx, f.engine, events), tx.Commit())
 }
 
-// awaitRows waits until the table has this many rows.
+// awaitRows waits until the table has this many rows. It fails after a minute without a new one.
 func (f fixture) awaitRows(count int) {
 	f.Helper()
-	for giveUpAt := time.Now().Add(time.Minute); ; time.Sleep(10 * time.Millisecond) {
-		if rows := (sqlHandle{db: f.unregistered}).rows(); len(rows) >= count {
+	for seenCount, grewAt := 0, time.Now(); ; time.Sleep(10 * time.Millisecond) {
+		rows := (sqlHandle{db: f.unregistered}).rows()
+		switch {
+		case len(rows) >= count:
 			return
-		} else if time.Now().After(giveUpAt) {
+		case len(rows) > seenCount:
+			seenCount, grewAt = len(rows), time.Now()
+		case time.Since(grewAt) > time.Minute:
 			f.Fatalf("found only %v", rows)
 		}
 	}
