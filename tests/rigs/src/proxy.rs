@@ -93,6 +93,12 @@ impl Proxy {
         self.state.borrow().connection_count.load(Ordering::Relaxed)
     }
 
+    /// Returns how many connections are open now.
+    pub fn open_connection_count(&self) -> usize {
+        // Each connection's task watches the state.
+        self.state.receiver_count()
+    }
+
     /// Returns how often a server has begun to respond to a client's data. Requests that are sent together count as one.
     pub fn round_trip_count(&self) -> usize {
         self.state.borrow().round_trip_count.load(Ordering::Relaxed)

@@ -51,11 +51,12 @@ struct FleetAgent {
     leader: Proxy,
 }
 
-/// What an agent has sent to the database in a period.
+/// What an agent has sent to the database in a period, and how many connections it has at the end.
 #[derive(Debug)]
 struct Traffic {
     login_count: usize,
     round_trip_count: usize,
+    connection_count: usize,
 }
 
 impl FleetAgent {
@@ -71,6 +72,7 @@ impl FleetAgent {
         Traffic {
             login_count: self.database.connection_count() - logins_before,
             round_trip_count: self.database.round_trip_count() - round_trips_before,
+            connection_count: self.database.open_connection_count(),
         }
     }
 }
@@ -236,6 +238,10 @@ async fn check_idle_fleet(engine: Engine) {
         has_holders(&fleet, 1).await
     })
     .await;
+    // This makes a standby's statements overlap, which must not keep open the connections that its queue had needed.
+    for agent in fleet.standby_agents().await {
+        agent.database.delay_responses(Duration::from_millis(50));
+    }
 
     let connections = match engine {
         Engine::Postgres => {
@@ -261,12 +267,14 @@ async fn check_idle_fleet(engine: Engine) {
 
         // A standby has only the leases to read every few seconds, and a check.
         let is_quiet = |traffic: &Traffic| traffic.login_count == 0 && traffic.round_trip_count <= 20;
-        // The poller needs a connection of its own, and one for hints. The canceller and the metrics share one, unless different
-        // agents run them.
-        let task_connection_count = 2 + holder_count.min(2);
+        // The poller needs a connection of its own, and one for hints. The canceller and the metrics need one each, since they
+        // can run at the same time. After a task has moved, its previous agent can still have two.
+        let task_connection_count = 3 + holder_count.min(2);
         // Each agent keeps one, and the query has one too.
         let max_connection_count = fleet.agents.len() + task_connection_count + 1;
-        traffic.iter().all(is_quiet) && connection_count <= max_connection_count
+        traffic.iter().all(is_quiet)
+            && traffic.iter().all(|traffic| traffic.connection_count == 1)
+            && connection_count <= max_connection_count
     })
     .await;
 

@@ -44,6 +44,7 @@ pub(in crate::stores) struct IdleConnection<C> {
     pub(in crate::stores) connection: C,
     pub(in crate::stores) id: u64,
     pub(super) opened_at: Instant,
+    /// When it was last needed.
     pub(in crate::stores) since: Instant,
     pub(in crate::stores) server: ServerId,
     pub(super) check_at: Instant,
@@ -60,13 +61,15 @@ pub(super) enum Purpose {
 }
 
 pub(super) struct PoolState<C> {
-    /// Idle connections, most recently used last.
+    /// Idle connections, most recently needed last.
     pub(super) idle: Vec<IdleConnection<C>>,
     working_count: usize,
     finishing_count: usize,
     /// The logins in progress for [`Purpose::Finishing`] each hold a clone.
     finishing_logins: Arc<()>,
     sharing_wait_count: u32,
+    /// The short statements that took an idle connection while another one was running, per [`MAINTENANCE_INTERVAL`].
+    overlap_count: u32,
     /// When a connection last completed its work.
     pub(super) worked_at: Instant,
     /// When an idle connection was last closed, and whether the pool has logged in soon afterwards.
@@ -92,6 +95,7 @@ impl<C> PoolState<C> {
             finishing_count: 0,
             finishing_logins: Arc::new(()),
             sharing_wait_count: 0,
+            overlap_count: 0,
             worked_at: Instant::now(),
             closed_at: None,
             was_closed_too_soon: false,
@@ -136,6 +140,20 @@ impl<C> PoolState<C> {
         let is_in_use = self.finishing_count > 0 || self.is_logging_in();
         self.sharing_wait_count = self.sharing_wait_count.saturating_add(is_in_use.into());
         is_in_use && self.sharing_wait_count <= MAX_SHARING_WAITS
+    }
+
+    /// Returns whether a statement that takes an idle connection could have waited for the connection of another one. Such a
+    /// use does not keep a connection open. On a slow server, even the periodic statements of an idle process often overlap.
+    fn could_have_shared(&mut self, purpose: Purpose) -> bool {
+        let overlaps = purpose == Purpose::Finishing && self.finishing_count > 0;
+        self.overlap_count = self.overlap_count.saturating_add(overlaps.into());
+        overlaps && self.overlap_count <= MAX_SHARING_WAITS
+    }
+
+    pub(super) fn add_idle(&mut self, idle: IdleConnection<C>) {
+        let index = self.idle.partition_point(|other| other.since <= idle.since);
+        self.idle.insert(index, idle);
+        self.worked_at = Instant::now();
     }
 
     fn idle_timeout(&self, idle: &IdleConnection<C>) -> Duration {
@@ -251,7 +269,10 @@ impl<C: SqlxConnection> ConnectionPool<C> {
     pub(super) fn take_idle(self: &Arc<Self>, purpose: Purpose) -> Option<PooledConnection<C>> {
         let mut state = self.state();
         let idle = state.may_take_idle(purpose).then(|| state.idle.pop())??;
-        Some(self.lend(&mut state, idle, purpose))
+        let spare_since = state.could_have_shared(purpose).then_some(idle.since);
+        let mut connection = self.lend(&mut state, idle, purpose);
+        connection.spare_since = spare_since;
+        Some(connection)
     }
 
     /// Opens a connection and checks its server.
@@ -284,6 +305,7 @@ impl<C: SqlxConnection> ConnectionPool<C> {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             let Some(pool) = pool.upgrade() else { return };
             pool.state().sharing_wait_count = 0;
+            pool.state().overlap_count = 0;
             pool.state().close_surplus();
             if let Some(mut connection) = pool.take_unchecked_reserve() {
                 match connection.is_usable().await {

@@ -269,6 +269,7 @@ impl<C: SqlxConnection> ConnectionPool<C> {
             id: idle.id,
             opened_at: idle.opened_at,
             was_idle: true,
+            spare_since: None,
             is_silent: false,
             access: ServerAccess::ReadWrite,
             server: idle.server,
@@ -356,6 +357,8 @@ pub(in crate::stores) struct PooledConnection<C: Connection> {
     pub(in crate::stores) id: u64,
     opened_at: Instant,
     was_idle: bool,
+    /// When it was last needed, if the current use could have done without it.
+    spare_since: Option<Instant>,
     /// At least [`SessionSql::base_depth`].
     base_depth: usize,
     /// The savepoints of SeaORM that may have begun, and have not been seen to end.
@@ -517,7 +520,7 @@ impl<C: SqlxConnection> PooledConnection<C> {
             connection,
             id: self.id,
             opened_at: self.opened_at,
-            since: Instant::now(),
+            since: self.spare_since.unwrap_or_else(Instant::now),
             server: self.server,
             check_at: self.check_at,
             has_marker_statement: self.has_marker_statement,
@@ -561,8 +564,7 @@ impl<C: Connection> PooledConnection<C> {
             *state.count_mut(purpose) -= 1;
         }
         if let Some(idle) = idle {
-            state.worked_at = idle.since;
-            state.idle.push(idle);
+            state.add_idle(idle);
         }
         drop(state);
         self.connections.released.notify_waiters();
