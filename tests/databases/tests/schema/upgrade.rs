@@ -199,7 +199,9 @@ impl Workload {
 
     async fn wait_for_commits(&self) {
         let count = || self.committed.borrow().len();
-        let goal = count() + 5 * IN_FLIGHT;
-        eventually("more orders commit", async || count() >= goal).await;
+        let count_before = count();
+        for goal in count_before + 1..=count_before + 5 * IN_FLIGHT {
+            eventually("another order commits", async || count() >= goal).await;
+        }
     }
 }
