@@ -223,6 +223,19 @@ def test_barrier_whose_commit_is_unconfirmed_is_in_doubt(client, proxy, pool, op
     assert (caught.value.gtid, caught.value.status, "resolve" in proxy.ops) == (None, 503, False)
 
 
+def test_barrier_whose_reply_lacks_the_output_is_in_doubt(client, proxy, pool):
+    def handler():
+        enlist(pool)
+        return "authorized"
+
+    with client.transaction() as txn:
+        step_id = f"{txn.gtid}/1/1/1"
+    proxy.on_reply["end"] = lambda reply: reply.pop("output")
+    with pytest.raises(synod.InDoubtError, match="lacks the barrier's output"):
+        synod.Client(proxy.address).barrier(step_id, "try", None, handler)
+    assert client.barrier(step_id, "try", None, handler) == "authorized"
+
+
 def test_example_of_the_guide(run_async, balances):
     async def debit_with_timeout(client, pool) -> bool:
         txn = None

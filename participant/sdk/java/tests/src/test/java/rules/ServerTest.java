@@ -251,6 +251,19 @@ class ServerTest {
         assertThat(rowCount()).isZero();
     }
 
+    @Test
+    void changingACallsHeadersDoesNotChangeTheCall() {
+        synod.transaction(() -> {
+            Transaction txn = Transaction.current().orElseThrow();
+            var call = txn.beginCall("POST", "/never-sent");
+            call.headers().clear();
+            assertThat(call.headers()).isNotEmpty();
+            call.complete(500, null);
+            txn.discard(call.id());
+            return null;
+        });
+    }
+
     /** Spring takes the first two exceptions for a client that has disconnected. */
     @ParameterizedTest
     @ValueSource(strings = {"/optional/aborted", "/optional/eof", "/optional/unhandled"})
