@@ -90,10 +90,24 @@ async fn an_order_is_one_trace_from_the_request_to_the_consumer() {
     for (_, span) in spans.iter() {
         assert!(!format!("{span:?}").contains(CARD), "{span:?}");
         assert!(
-            !span.parent_span_id.is_empty() || span.name == "POST /orders",
+            has_parent(span) || span.name == "POST /orders" || is_repeated_delivery(span, &spans),
             "{span:?}"
         );
     }
+}
+
+fn has_parent(span: &Span) -> bool {
+    !span.parent_span_id.is_empty()
+}
+
+/// The leader repeats an outcome if its acknowledgement is late. By then, the service has forgotten the branch's trace.
+fn is_repeated_delivery(span: &Span, spans: &[(String, Span)]) -> bool {
+    span.name.starts_with("delivery")
+        && spans.iter().any(|(_, first)| {
+            has_parent(first)
+                && first.name == span.name
+                && attribute(&first.attributes, "gtid") == attribute(&span.attributes, "gtid")
+        })
 }
 
 /// Returns the trace of an order, as far as it is connected to its root.
