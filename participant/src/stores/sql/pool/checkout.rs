@@ -331,3 +331,47 @@ impl<C: SqlxConnection> ConnectionPool<C> {
         Some(self.lend(&mut state, idle, Purpose::Finishing))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn connection(id: u64, since: Instant) -> IdleConnection<()> {
+        IdleConnection {
+            connection: (),
+            id,
+            opened_at: since,
+            since,
+            server: ServerId::default(),
+            check_at: since,
+            has_marker_statement: false,
+            restore_sql: String::new(),
+        }
+    }
+
+    #[test]
+    fn only_rare_overlaps_of_short_statements_could_have_shared_a_connection() {
+        let mut state = PoolState::<()>::new();
+        assert!(!state.could_have_shared(Purpose::Finishing));
+
+        *state.count_mut(Purpose::Finishing) += 1;
+        assert!(!state.could_have_shared(Purpose::Working));
+        for _ in 0..MAX_SHARING_WAITS {
+            assert!(state.could_have_shared(Purpose::Finishing));
+        }
+        assert!(!state.could_have_shared(Purpose::Finishing));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn spare_connection_closes_although_it_was_returned_last() {
+        let mut state = PoolState::new();
+        state.keeps_reserve = true;
+        let spare = connection(1, Instant::now());
+        tokio::time::advance(2 * IDLE_TIMEOUT).await;
+
+        state.add_idle(connection(2, Instant::now()));
+        state.add_idle(spare);
+        state.close_surplus();
+        assert_eq!(Vec::from_iter(state.idle.iter().map(|idle| idle.id)), [2]);
+    }
+}
